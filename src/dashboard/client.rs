@@ -1,14 +1,11 @@
 //! Typed calls over the viewer's API connection.
 
-use crate::remarks;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::Map;
 use nodectl_proto::raw::RawClient;
-use nodectl_proto::rpc::{self, Method, Stream};
-use nodectl_proto::{policy, v1};
+use nodectl_proto::rpc::{Method, Stream};
 use prost::Message;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tonic::{Status, Streaming};
 
@@ -19,60 +16,19 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(15);
 
 pub(super) type Replies<R> = Map<Streaming<Bytes>, fn(Result<Bytes, Status>) -> Result<R, Status>>;
 
-/// The error of a confirmation whose plan is not the present one.
-const PLAN_CHANGED: &str = "The plan has changed, so nothing was done. Check it, and confirm again.";
-
 #[derive(Clone)]
 pub(super) struct Client {
     raw: RawClient,
-    /// Set while an action runs.
-    action: Option<Arc<Mutex<Record>>>,
-}
-
-/// The treatment of an action's first change.
-#[derive(Clone, Default)]
-pub(super) enum Intent {
-    #[default]
-    Change,
-    /// It is only tried, and then fails, which ends the action.
-    DryRun,
-    /// It is made if its plan still has this fingerprint.
-    Confirm(String),
-}
-
-/// The changes of one action so far.
-#[derive(Default)]
-struct Record {
-    intent: Intent,
-    dry_run: Option<v1::DryRun>,
-    remarks: Vec<String>,
 }
 
 impl Client {
     pub fn new(raw: RawClient) -> Self {
-        Self { raw, action: None }
+        Self { raw }
     }
 
-    /// A client for one action.
-    pub fn for_action(&self, intent: Intent) -> Self {
-        Self {
-            raw: self.raw.clone(),
-            action: Some(Arc::new(Mutex::new(Record { intent, ..Record::default() }))),
-        }
-    }
-
-    /// The plan of an action with [`Intent::DryRun`], if it got as far as a change.
-    pub fn dry_run(&self) -> Option<v1::DryRun> {
-        self.record()?.dry_run.clone()
-    }
-
-    /// The warnings and notes in the replies to the action's changes.
-    pub fn remarks(&self) -> Vec<String> {
-        self.record().map(|record| record.remarks.clone()).unwrap_or_default()
-    }
-
-    fn record(&self) -> Option<MutexGuard<'_, Record>> {
-        Some(self.action.as_ref()?.lock().expect("no panic while it is held"))
+    /// A client whose change is made only if its plan has this fingerprint, unless that is empty.
+    pub fn with_plan(&self, fingerprint: &str) -> Self {
+        Self::new(self.raw.with_plan(fingerprint))
     }
 
     /// Reads the answering server's own state, which works without a quorum.
@@ -92,40 +48,8 @@ impl Client {
         decode(self.write_encoded(method.name, encode(request)).await?)
     }
 
-    async fn write_encoded(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
-        if policy::find_path(method).is_some_and(|known| matches!(known.access, policy::Access::Read(_))) {
-            return self.unary(method, request, false, WRITE_TIMEOUT).await;
-        }
-
-        let intent = self.record().map(|record| record.intent.clone()).unwrap_or_default();
-        match intent {
-            Intent::Change => {}
-            Intent::DryRun => {
-                let dry_run = self.request_dry_run(method, request).await?;
-                if let Some(mut record) = self.record() {
-                    record.remarks = remarks::find(method, &dry_run.reply);
-                    record.dry_run = Some(dry_run);
-                }
-                return Err(Status::cancelled("this was a dry run"));
-            }
-            Intent::Confirm(shown) => {
-                if self.request_dry_run(method, request.clone()).await?.fingerprint != shown {
-                    return Err(Status::failed_precondition(PLAN_CHANGED));
-                }
-            }
-        }
-
-        let reply = self.unary(method, request, false, WRITE_TIMEOUT).await?;
-        if let Some(mut record) = self.record() {
-            record.intent = Intent::Change;
-            record.remarks.extend(remarks::find(method, &reply));
-        }
-        Ok(reply)
-    }
-
-    async fn request_dry_run(&self, method: &str, request: Bytes) -> Result<v1::DryRun, Status> {
-        let request = encode(v1::DryRunRequest { method: method.to_owned(), request });
-        decode(self.unary(rpc::dry_runs::SHOW.name, request, false, WRITE_TIMEOUT).await?)
+    pub async fn write_encoded(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
+        self.unary(method, request, false, WRITE_TIMEOUT).await
     }
 
     /// Opens a stream. One that only reads works without a quorum.

@@ -29,7 +29,6 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("styles.js", SCRIPT, include_str!("assets/styles.js")),
     ("sort.js", SCRIPT, include_str!("assets/sort.js")),
     ("actions.js", SCRIPT, include_str!("assets/actions.js")),
-    ("command.js", SCRIPT, include_str!("assets/command.js")),
     ("plan.js", SCRIPT, include_str!("assets/plan.js")),
     ("charts.js", SCRIPT, include_str!("assets/charts.js")),
     ("units.js", SCRIPT, include_str!("assets/units.js")),

@@ -11,7 +11,29 @@ pub(super) struct Identity {
     pub grants: Vec<v1::Grant>,
 }
 
+/// The least that a viewer needs for an action.
+#[derive(Clone, Copy)]
+pub(super) enum Right {
+    Viewer,
+    /// Of at least one app.
+    AppDeployer,
+    /// Of the whole tenant, as is [`Right::Owner`].
+    Deployer,
+    Owner,
+    Administrator,
+}
+
 impl Identity {
+    pub fn may(&self, right: Right) -> bool {
+        match right {
+            Right::Viewer => true,
+            Right::AppDeployer => self.has(TenantRole::Deployer),
+            Right::Deployer => self.deploys_in_whole_tenant(),
+            Right::Owner => self.has_in_whole_tenant(TenantRole::Owner),
+            Right::Administrator => self.is_administrator,
+        }
+    }
+
     /// Whether the viewer has `role` for at least one app.
     pub fn has(&self, role: TenantRole) -> bool {
         self.is_administrator || self.own_grants().any(|grant| grant.role() >= role)

@@ -1,7 +1,7 @@
 //! The HTML document around a page.
 
 use super::pages::{Context, Page};
-use super::{scope, states, widgets};
+use super::{scope, widgets};
 use maud::{DOCTYPE, Markup, html};
 use nodectl_proto::v1::TenantRole;
 use std::collections::BTreeSet;
@@ -47,9 +47,6 @@ pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String
 
     let is_offered = |path: &str| match path {
         "nodes" => identity.is_administrator,
-        "volumes" => {
-            current == path || context.apps().iter().any(|it| !it.is_database && states::has_volumes(it))
-        }
         // A cluster with one tenant has nobody to ask.
         "dependencies" => !identity.is_administrator || tenants.len() > 1,
         "audit" => identity.has_in_whole_tenant(TenantRole::Owner),

@@ -31,6 +31,7 @@ mod takeover;
 mod widgets;
 mod wording;
 
+pub use actions::names as action_names;
 pub use loopback::{CODE_LIFETIME, LoopbackSessions};
 pub use takeover::Takeover;
 
@@ -94,6 +95,8 @@ pub struct Repository {
     pub directory: String,
     pub app: String,
     pub port: Option<u32>,
+    /// As in `nodectl plan`, a build that gets secrets or can reach the app's data does not run.
+    pub is_plan: bool,
 }
 
 /// Clones and builds a repository, and returns the request that deploys the result.

@@ -7,8 +7,8 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(nodectl_proto::DESCRIPTORS).expect("the build has checked the descriptors")
 });
 
-/// The fields that lead to the remarks on each app's rollout.
-const NESTED_FIELDS: [&str; 3] = ["apps", "rollout", "started"];
+/// The fields that lead to the remarks on each rollout or backup operation.
+const NESTED_FIELDS: [&str; 4] = ["apps", "operations", "rollout", "started"];
 
 /// The lines for the user in an encoded reply of `method`, such as `Apps/Stop`. Warnings have their prefix.
 pub(super) fn find(method: &str, reply: &[u8]) -> Vec<String> {
@@ -26,7 +26,7 @@ fn of_message(message: &DynamicMessage) -> Vec<String> {
         for item in value.as_list().unwrap_or(std::slice::from_ref(value)) {
             match (field.name(), item) {
                 ("warnings" | "staying", Value::String(text)) => {
-                    lines.push(format!("warning: {}", text.trim_start_matches("warning: ")));
+                    lines.push(crate::widgets::as_warning(text));
                 }
                 ("refused", Value::String(reason)) => {
                     let app =

@@ -86,6 +86,10 @@ pub(super) fn is_warning(line: &str) -> bool {
     line.starts_with("warning: ")
 }
 
+pub(super) fn as_warning(text: &str) -> String {
+    format!("warning: {}", text.trim_start_matches("warning: "))
+}
+
 /// The lines of a result, with its warnings as banners.
 pub(super) fn message(text: &str) -> Markup {
     html! { @for line in text.lines() { p class=[is_warning(line).then_some("banner")] { (prose(line)) } } }
@@ -95,14 +99,8 @@ pub(super) fn message(text: &str) -> Markup {
 pub(super) fn input(label: &str, name: &str, value: &str, placeholder: &str, is_required: bool) -> Markup {
     html! { label {
         (label) input name=(name) value=(value) placeholder=(placeholder) required[is_required] spellcheck="false"
-            autocomplete="off" autocapitalize="off" data-flag=[flag_of(label)];
+            autocomplete="off" autocapitalize="off";
     } }
-}
-
-/// The flag at the end of a label, as in `Force it (--force)`. `command.js` adds it to the dialog's command.
-pub(super) fn flag_of(label: &str) -> Option<&str> {
-    let (_, flag) = label.strip_suffix(')')?.rsplit_once('(')?;
-    flag.starts_with("--").then_some(flag)
 }
 
 pub(super) fn secret_input(label: &str, name: &str, placeholder: &str) -> Markup {
@@ -147,12 +145,6 @@ pub(super) fn link(section: &str, name: &str) -> Markup {
 pub(super) fn external_link(address: &str, text: &str) -> Markup {
     let is_web = address.starts_with("https://") || address.starts_with("http://");
     html! { @if is_web { a href=(address) target="_blank" rel="noreferrer" { (text) } } @else { (address) } }
-}
-
-/// Opens the dialog of an action.
-pub(super) fn button(label: &str, action: &str, parameters: &[(&str, &str)]) -> Markup {
-    let url = url(&format!("do/{action}"), parameters);
-    html! { button type="button" id=(url) data-dialog=(url) { (label) } }
 }
 
 /// A search box that keeps its text in the URL as `q`.
@@ -252,7 +244,7 @@ pub(super) fn differences(differences: &[v1::PlanDifference]) -> Markup {
             td class="wrap after" { (value(&it.after, &it.after_origin)) }
         } }
     });
-    table(&["Key", "Before", "After"], "No differences.", &mut rows)
+    html! { div class="stacked" { (table(&["Key", "Before", "After"], "No differences.", &mut rows)) } }
 }
 
 #[cfg(test)]

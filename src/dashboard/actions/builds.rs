@@ -2,8 +2,10 @@
 //!
 //! The response has one JSON object a line: any number with `output`, then one as for other actions.
 
-use super::{Outcome, reply};
+use super::outcome::reply;
+use super::{Action, Declared, Form, Outcome, Work, respond};
 use crate::builds::Build;
+use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
 use crate::{http, states, wording};
 use ::http::{Response, StatusCode};
@@ -19,6 +21,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
 use tonic::body::Body;
+
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("build-cancel", AppDeployer, cancel).without_dry_run().destructive(),
+    Action::new("build-result", AppDeployer, result).without_dry_run(),
+];
 
 /// A release that was submitted just before the cancellation is recorded within this time.
 const COMMIT_WAIT: Duration = Duration::from_millis(500);
@@ -125,22 +132,28 @@ fn follow(context: Context, build: &Build) -> Response<Body> {
     http::response(StatusCode::OK, "application/x-ndjson", Body::new(StreamBody::new(frames)))
 }
 
-pub(super) fn cancel(context: &Context) -> Result<Outcome, Status> {
-    let build = find(context)?;
-    let cancel = build.cancel.as_ref().filter(|_| build.is_running());
-    cancel.ok_or_else(|| Status::failed_precondition("the build can no longer be cancelled"))?.cancel();
-    Ok(Outcome::Done("Cancelling the deploy.".to_owned()))
+fn cancel(form: &mut Form) -> Declared {
+    let context = form.context();
+    let build = find(form)?;
+    form.name("Stop", "the deploy", "");
+    form.note("The build stops. If its rollout has started, that is aborted.");
+    Ok(Work::Steps(Box::pin(async move {
+        let cancel = build.cancel.as_ref().filter(|_| build.is_running());
+        cancel.ok_or_else(|| Status::failed_precondition("the build can no longer be cancelled"))?.cancel();
+        Ok(respond(&context, Ok(Outcome::Done("Cancelling the deploy.".to_owned()))))
+    })))
 }
 
 /// The reply that the build's form got, or would have got.
-pub(super) fn result(context: &Context) -> Result<Outcome, Status> {
-    let end = find(context)?.progress.borrow().end.clone();
-    end.ok_or_else(|| Status::failed_precondition("the build is still running"))?.1
+fn result(form: &mut Form) -> Declared {
+    let end = find(form)?.progress.borrow().end.clone();
+    end.ok_or_else(|| Status::failed_precondition("the build is still running"))?.1.map(Work::View)
 }
 
-fn find(context: &Context) -> Result<Arc<Build>, Status> {
+fn find(form: &mut Form) -> Result<Arc<Build>, Status> {
+    let context = form.context();
     context
         .builds
-        .find(context, context.field("id"))
+        .find(&context, &form.parameter("id"))
         .ok_or_else(|| Status::not_found("there is no such build"))
 }

@@ -1,268 +1,209 @@
-//! Creates, attaches, copies and removes managed databases. The server does the work, and the database's page
-//! follows it.
+//! Creates, attaches, copies, upgrades and removes managed databases.
 
-use super::dialogs::{checkbox, deploy_checkbox, dialog, dialog_url};
-use super::{Outcome, is_checked, number, roll, rolled, unknown_action};
-use crate::pages::Context;
-use crate::widgets::{self, input, local_time, quote};
+use super::{Action, Declared, Form, Outcome, call, operate, optional_number};
+use crate::identity::Right::Deployer;
+use crate::widgets::{self, local_time};
 use crate::{log_search, states};
-use maud::{Markup, html};
-use nodectl_model::database::Engine;
+use maud::html;
 use nodectl_model::syntax::quantity::parse_bytes;
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 7] =
-    ["db-create", "db-attach", "db-detach", "db-backup", "db-fork", "db-restore", "db-remove"];
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("db-create", Deployer, create).without_dry_run(),
+    Action::reading("db-attach", Deployer, |form| Box::pin(attach(form))),
+    Action::new("db-detach", Deployer, detach).destructive(),
+    Action::new("db-backup", Deployer, back_up).without_dry_run(),
+    Action::new("db-fork", Deployer, fork).without_dry_run(),
+    Action::reading("db-restore", Deployer, |form| Box::pin(restore(form))),
+    Action::new("db-upgrade", Deployer, upgrade).destructive(),
+    Action::new("db-password", Deployer, change_password),
+    Action::new("db-remove", Deployer, remove).destructive(),
+];
 
-pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
-    let (name, app) = (context.field("name"), context.field("app"));
-    let word =
-        |value: &str, placeholder: &str| if value.is_empty() { placeholder.to_owned() } else { quote(value) };
-    let (database, of_app) = (word(name, "NAME"), format!("-a {}", word(app, "APP")));
+fn create(form: &mut Form) -> Declared {
+    form.name("Create", "a database", "db add");
+    let engine = form.input("engine", "Engine").among(&["postgres", "valkey"]).argument();
+    let name = form.input("name", "Name").hint("main").required().argument();
+    let memory = form.input("memory", "Memory").hint("such as 1GB").option("--memory");
+    let members = form
+        .input("members", "Members; 3 fail over")
+        .hint("automatic")
+        .among(&["", "1", "3"])
+        .option("--members");
+    let image = form.input("image", "Image").hint("the official one").option("--image");
+    let label = "Start on the undeleted volumes of the removed database of this name";
+    let reuse_volumes = form.consent("reuse_volumes", label, "--reuse-volumes");
 
-    let (verb, title, command, body) = match action {
-        "db-create" => ("Create", "New database".to_owned(), "add postgres NAME".to_owned(), create_fields()),
-        "db-attach" => {
-            let title = format!("Attach {}", if name.is_empty() { "a database" } else { name });
-            ("Attach", title, format!("attach {database} {of_app}"), attach_fields(context).await?)
-        }
-        "db-detach" => {
-            let body = html! {
-                (deploy_checkbox())
-            };
-            ("Detach", format!("Detach {name} from {app}"), format!("detach {database} {of_app}"), body)
-        }
-        "db-backup" => {
-            let body =
-                html! { p { (name) " is backed up continuously. Its newest commits are uploaded now." } };
-            ("Back up", format!("Back up {name}"), format!("backups {database}"), body)
-        }
-        "db-fork" => {
-            let body = html! {
-                p { "A new database gets a copy of the present data. " (name) " keeps serving." }
-                (input("New database", "new", &format!("{name}-copy"), "", true))
-            };
-            ("Fork", format!("Fork {name}"), format!("fork {database} NEW"), body)
-        }
-        "db-restore" => {
-            let title = format!("Restore {}", if name.is_empty() { "a database" } else { name });
-            ("Restore", title, format!("restore {database}"), restore_fields(context).await?)
-        }
-        "db-remove" => {
-            let body = html! {
-                (input("Type its name to confirm", "confirm", "", "", true))
-            };
-            ("Remove", format!("Remove {name}"), format!("rm {database}"), body)
-        }
-        _ => return Err(unknown_action()),
+    let memory_bytes = (!memory.is_empty()).then(|| parse_bytes(&memory)).transpose();
+    let outcome = moved(format!("Creating {name}."), &name);
+    let request = v1::CreateDatabaseRequest {
+        name,
+        engine,
+        image,
+        reuse_volumes,
+        members: optional_number("the number of members", &members)?,
+        memory_bytes: memory_bytes
+            .map_err(|problem| Status::invalid_argument(format!("invalid memory: {problem}")))?,
+        ..Default::default()
     };
-    let is_destructive = matches!(verb, "Detach" | "Remove");
-    Ok(dialog(&title, &dialog_url(context), body, &format!("db {command}"), verb, is_destructive))
+    Ok(call(rpc::databases::CREATE, request, |_| outcome))
 }
 
-fn create_fields() -> Markup {
-    html! {
-        div class="columns" {
-            (input("Name", "name", "", "main", true))
-            label { "Engine" select name="engine" {
-                option value="postgres" { "Postgres" } option value="valkey" { "Valkey (Redis)" }
-            } }
-        }
-        details { summary { "Size and image" } div class="fields" {
-            div class="columns" {
-                (input("Memory", "memory", "", "such as 1GB", false))
-                label { "Members" select name="members" {
-                    option value="" { "Automatic" } option { "1" } option value="3" { "3, for failover" }
-                } }
-            }
-            (input("Image", "image", "", "the official one", false))
-        } }
-    }
+fn moved(message: String, database: &str) -> Outcome {
+    Outcome::Moved(message, format!("/ui/databases/{database}"))
 }
 
-async fn attach_fields(context: &Context) -> Result<Markup, Status> {
-    let databases = context.databases("").await?;
+async fn attach(form: &mut Form) -> Declared {
+    let context = form.context();
+    let name = if context.field("name").is_empty() {
+        let names: Vec<String> = context.databases("").await?.into_iter().map(|it| it.name).collect();
+        form.input("name", "Database").among(&names).value()
+    } else {
+        form.parameter("name")
+    };
+    form.name("Attach", if context.field("name").is_empty() { "a database" } else { &name }, "db attach");
+    form.argument(&name);
+
     let apps = context.apps().iter().filter(|status| !status.is_database).map(states::app_name);
-    Ok(html! {
-        @if context.field("name").is_empty() {
-            label { "Database" select name="name" { @for it in &databases { option { (it.name) } } } }
-        }
-        @if context.field("app").is_empty() {
-            label {
-                "App, which need not be deployed yet"
-                input name="app" list="apps" required spellcheck="false" autocomplete="off" autocapitalize="off";
-            }
-            datalist id="apps" { @for app in apps { option value=(app) {} } }
-        }
-        (input("Variable", "variable", "", "DATABASE_URL, or REDIS_URL for Valkey", false))
-        @if databases.len() > 1 { (checkbox("replace", "Detach the database that has this variable now", false)) }
-        (deploy_checkbox())
-    })
+    let app = match context.field("app") {
+        "" => form.input("app", "App, which need not be deployed yet").suggest(apps).required().option("-a"),
+        _ => form.app(),
+    };
+    let request = v1::AttachDatabaseRequest {
+        name: name.clone(),
+        app: app.clone(),
+        variable: form
+            .input("variable", "Variable")
+            .hint("DATABASE_URL, or REDIS_URL for Valkey")
+            .option("--as"),
+        replace: form.switch("replace", "Detach the database that has this variable now", "--replace"),
+        roll: form.roll(),
+        ..Default::default()
+    };
+    Ok(call(rpc::databases::ATTACH, request, move |reply| {
+        Outcome::changed(
+            reply.changed,
+            format!("Attached {name} to {app} as {}.", reply.variable),
+            &reply.apps,
+        )
+    }))
 }
 
-async fn restore_fields(context: &Context) -> Result<Markup, Status> {
-    let name = context.field("name");
-    let request = v1::ListDatabaseArchivesRequest { name: name.to_owned(), ..Default::default() };
+fn detach(form: &mut Form) -> Declared {
+    let name = form.subject("Detach", "name", "db detach");
+    let app = form.app();
+    form.title = format!("Detach {name} from {app}");
+    let message = format!("Detached {name} from {app}.");
+    let request = v1::AttachDatabaseRequest { name, app, roll: form.roll(), ..Default::default() };
+    Ok(call(rpc::databases::DETACH, request, |reply| Outcome::changed(reply.changed, message, &reply.apps)))
+}
+
+/// Listing a database's backups first uploads its newest WAL.
+fn back_up(form: &mut Form) -> Declared {
+    let name = form.subject("Back up", "name", "db backups");
+    let request = v1::ListDatabaseArchivesRequest { name: name.clone(), ..Default::default() };
+    Ok(call(rpc::database_archives::LIST, request, move |archives| {
+        Outcome::Done(match archives.windows.last() {
+            _ if !archives.problem.is_empty() => {
+                format!("warning: {name} is not backed up: {}", archives.problem)
+            }
+            Some(window) => format!("{name} is backed up until {}.", widgets::rfc_3339(window.until_ms)),
+            None => format!("warning: the first full backup of {name} has not finished"),
+        })
+    }))
+}
+
+fn fork(form: &mut Form) -> Declared {
+    let name = form.subject("Fork", "name", "db fork");
+    let new_name = form.input("new", "New database").initial(&format!("{name}-copy")).required().argument();
+    let outcome = moved(format!("Forking {name} into {new_name}."), &new_name);
+    let request = v1::CopyDatabaseRequest { name, new_name, ..Default::default() };
+    Ok(call(rpc::database_archives::FORK, request, |_| outcome))
+}
+
+async fn restore(form: &mut Form) -> Declared {
+    let context = form.context();
+    let name = if form.is_posted { context.field("name").to_owned() } else { show_backups(form).await? };
+    form.name("Restore", if context.field("name").is_empty() { "a database" } else { &name }, "db restore");
+    form.argument(&name);
+
+    let at = form.input("at", "Your local time, or empty for the latest").local_time().value();
+    let at_ms = log_search::time_ms(&at, context.field("zone"))?;
+    form.option("--at", &at_ms.map(widgets::rfc_3339).unwrap_or_default());
+    form.tie("--at", "change", "Your local time");
+    let request = v1::CopyDatabaseRequest {
+        name: name.clone(),
+        at_us: at_ms.map(|at_ms| at_ms * 1000),
+        accept_data_loss: form.consent(
+            "accept_data_loss",
+            "Stop at a gap in the backups",
+            "--accept-data-loss",
+        ),
+        ..Default::default()
+    };
+
+    let exists = context.is_database(context.field("name"));
+    let initial = if exists { format!("{name}-restored") } else { String::new() };
+    let field =
+        form.input("new", "New database").initial(&initial).hint("the same name, if that was removed");
+    let new_name = Some(field.value()).filter(|new| !new.is_empty()).unwrap_or_else(|| name.clone());
+    if exists && form.switch("keep_name", &format!("Instead, restart {name} on that data"), "--keep-name") {
+        return Ok(operate(rpc::database_admin::RESTORE, request, "Started"));
+    }
+
+    form.option("--name", &new_name);
+    form.tie("--name", "change", "New database");
+    let request = v1::CopyDatabaseRequest { new_name: new_name.clone(), ..request };
+    Ok(call(rpc::database_archives::RESTORE, request, move |reply| {
+        moved(
+            format!("Restoring {name} as of {} into {new_name}.", widgets::rfc_3339(reply.as_of_ms)),
+            &new_name,
+        )
+    }))
+}
+
+/// Shows the times that can be restored, or else the databases that have backups. Returns the chosen one.
+async fn show_backups(form: &mut Form) -> Result<String, Status> {
+    let context = form.context();
+    let name = form.parameter("name");
+    let request = v1::ListDatabaseArchivesRequest { name: name.clone(), ..Default::default() };
     // It reads the store, which may take longer than a page waits.
     let archives = context.client.write(rpc::database_archives::LIST, request).await?;
     if archives.windows.is_empty() && (!name.is_empty() || archives.names.is_empty()) {
         return Err(Status::not_found(format!("There is no backup to restore yet. {}", archives.problem)));
     }
 
-    Ok(html! {
-        p { "A new database gets the data of an earlier time." }
+    form.show(html! {
         @if !archives.problem.is_empty() { p class="banner" { (widgets::prose(&archives.problem)) } }
-        @if name.is_empty() {
-            label { "Backups of" select name="name" { @for name in &archives.names { option { (name) } } } }
-        }
         @for it in &archives.windows {
-            p class="dim" { "Restorable from " (local_time(it.from_ms)) " to " (local_time(it.until_ms)) }
+            // The field has whole seconds, and the first one must be within the range.
+            p class="dim" { "Restorable from " (local_time(it.from_ms.next_multiple_of(1000))) " to " (local_time(it.until_ms)) }
         }
-        label { "Your local time, or empty for the latest" input type="datetime-local" name="at" step="1" data-flag="--at"; }
-        @if name.is_empty() {
-            (input("New database (--name)", "new", "", "the same name, if that was removed", false))
-        } @else {
-            div data-unless="keep_name" { (input("New database (--name)", "new", &format!("{name}-restored"), "", true)) }
-            (checkbox("keep_name", &format!("Instead, restart {name} on that data; its present data stays as a second database (--keep-name)"), false))
-        }
-        @if archives.windows.len() != 1 {
-            (checkbox("accept_data_loss", "If the backups have a gap before that time, stop at the gap (--accept-data-loss)", false))
-        }
-    })
+    });
+    Ok(if name.is_empty() { form.input("name", "Backups of").among(&archives.names).value() } else { name })
 }
 
-pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
-    let (client, field) = (&context.client, |name: &str| context.field(name).trim().to_owned());
-    let name = field("name");
-    let new_name = Some(field("new")).filter(|new| !new.is_empty()).unwrap_or_else(|| name.clone());
-    let copy =
-        v1::CopyDatabaseRequest { name: name.clone(), new_name: new_name.clone(), ..Default::default() };
-
-    let (headline, notes) = match action {
-        "db-create" => {
-            let reply = client.write(rpc::databases::CREATE, create_request(context)?).await?;
-            (format!("Creating {name}."), reply.notes)
-        }
-        "db-fork" => {
-            let reply = client.write(rpc::database_archives::FORK, copy).await?;
-            (format!("Forking {name} into {new_name}."), reply.notes)
-        }
-        "db-restore" => {
-            let at_us = log_search::time_ms(&field("at"), &field("zone"))?.map(|at_ms| at_ms * 1000);
-            let accept_data_loss = is_checked(context, "accept_data_loss");
-            let request = v1::CopyDatabaseRequest { at_us, accept_data_loss, ..copy };
-            if is_checked(context, "keep_name") {
-                let request = v1::CopyDatabaseRequest { new_name: String::new(), ..request };
-                let operation: v1::Operation = client.write(rpc::database_admin::RESTORE, request).await?;
-                let message =
-                    format!("Restoring {name}. Its present data becomes {}.", operation.destination);
-                return Ok(Outcome::Moved(message, widgets::url("operations", &[])));
-            }
-            let reply = client.write(rpc::database_archives::RESTORE, request).await?;
-            (
-                format!("Restoring {name} as of {} into {new_name}.", widgets::rfc_3339(reply.as_of_ms)),
-                reply.notes,
-            )
-        }
-        "db-backup" => return back_up(context, name).await,
-        "db-attach" | "db-detach" => return change_attachment(context, action == "db-attach").await,
-        "db-remove" => {
-            super::check_typed(context, &name)?;
-            let request = v1::RemoveDatabaseRequest { name: name.clone(), ..Default::default() };
-            let notes = client.write(rpc::databases::REMOVE, request).await?.notes;
-            let message = [vec![format!("Removing {name}.")], notes].concat().join("\n");
-            return Ok(Outcome::Moved(message, widgets::url("databases", &[])));
-        }
-        _ => return Err(unknown_action()),
-    };
-    Ok(Outcome::Moved([vec![headline], notes].concat().join("\n"), format!("/ui/databases/{new_name}")))
+fn upgrade(form: &mut Form) -> Declared {
+    let name = form.subject("Upgrade", "name", "db upgrade");
+    let image = form.input("image", "Image").hint("such as postgres:19").required().option("--image");
+    let new_name = form.input("new", "New name").hint("empty keeps the name").option("--into");
+    let keep_name = form.flag("--keep-name", new_name.is_empty());
+    let request = v1::UpgradeDatabaseRequest { tenant: String::new(), name, image, new_name, keep_name };
+    Ok(operate(rpc::database_admin::UPGRADE, request, "Started"))
 }
 
-/// Listing a database's backups first uploads its newest WAL.
-async fn back_up(context: &Context, name: String) -> Result<Outcome, Status> {
-    let request = v1::ListDatabaseArchivesRequest { name: name.clone(), ..Default::default() };
-    let archives = context.client.write(rpc::database_archives::LIST, request).await?;
-    if !archives.problem.is_empty() {
-        return Err(Status::failed_precondition(format!("{name} is not backed up: {}", archives.problem)));
-    }
-
-    let unfinished =
-        || Status::failed_precondition(format!("the first full backup of {name} has not finished"));
-    let until_ms = archives.windows.last().ok_or_else(unfinished)?.until_ms;
-    Ok(Outcome::Done(format!("{name} is backed up until {}.", widgets::rfc_3339(until_ms))))
+fn change_password(form: &mut Form) -> Declared {
+    let name = form.subject("Change", "name", "db password");
+    form.title = format!("Change the password of {name}");
+    let now = form.switch("now", "Revoke the old password first", "--now");
+    let request = v1::ChangeDatabasePasswordRequest { tenant: String::new(), name, now };
+    Ok(operate(rpc::database_admin::CHANGE_PASSWORD, request, "Started"))
 }
 
-fn create_request(context: &Context) -> Result<v1::CreateDatabaseRequest, Status> {
-    let given = |name: &str| Some(context.field(name).trim()).filter(|text| !text.is_empty());
-    let memory_bytes = given("memory").map(parse_bytes).transpose();
-    Ok(v1::CreateDatabaseRequest {
-        name: given("name").unwrap_or_default().to_owned(),
-        engine: given("engine").unwrap_or("postgres").to_owned(),
-        members: given("members").map(|text| number("the number of members", text)).transpose()?,
-        image: given("image").unwrap_or_default().to_owned(),
-        memory_bytes: memory_bytes
-            .map_err(|problem| Status::invalid_argument(format!("invalid memory: {problem}")))?,
-        ..Default::default()
-    })
-}
-
-async fn change_attachment(context: &Context, attaches: bool) -> Result<Outcome, Status> {
-    let (client, field) = (&context.client, |name: &str| context.field(name).trim().to_owned());
-    let (name, app) = (field("name"), field("app"));
-    let request = v1::AttachDatabaseRequest {
-        name: name.clone(),
-        app: app.clone(),
-        variable: field("variable"),
-        roll: roll(context),
-        ..Default::default()
-    };
-
-    let reply = match attaches {
-        true if is_checked(context, "replace") => replace(context, request).await?,
-        true => client.write(rpc::databases::ATTACH, request).await?,
-        false => client.write(rpc::databases::DETACH, request).await?,
-    };
-    let headline = match (reply.changed, attaches) {
-        (false, _) => "Nothing changed.".to_owned(),
-        (true, true) => format!("Attached {name} to {app} as {}.", reply.variable),
-        (true, false) => format!("Detached {name} from {app}."),
-    };
-    Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))
-}
-
-/// Moves a variable to another database in one rollout, so that the app never runs without it.
-async fn replace(
-    context: &Context,
-    request: v1::AttachDatabaseRequest,
-) -> Result<v1::AttachDatabaseReply, Status> {
-    let (client, databases) = (&context.client, context.databases("").await?);
-    let is_valkey =
-        databases.iter().any(|it| it.name == request.name && it.engine == Engine::Valkey.as_str());
-    let engine = if is_valkey { Engine::Valkey } else { Engine::Postgres };
-    let variable =
-        if request.variable.is_empty() { engine.variable() } else { request.variable.as_str() }.to_owned();
-    let held =
-        v1::DatabaseAttachment { app: request.app.clone(), variable: variable.clone(), is_explicit: true };
-    let request = v1::AttachDatabaseRequest { variable, ..request };
-    let Some(old) = databases.iter().find(|it| it.name != request.name && it.attachments.contains(&held))
-    else {
-        return client.write(rpc::databases::ATTACH, request).await;
-    };
-
-    let old = v1::AttachDatabaseRequest { name: old.name.clone(), roll: None, ..request.clone() };
-    let was_attached = client.write(rpc::databases::DETACH, old.clone()).await?.changed;
-    let reply = client.write(rpc::databases::ATTACH, request).await;
-    if let Err(error) = &reply
-        && was_attached
-        && client.write(rpc::databases::ATTACH, old.clone()).await.is_err()
-    {
-        let message = format!(
-            "{}; {} is detached, so attach it again before the next deploy",
-            error.message(),
-            old.name
-        );
-        return Err(Status::new(error.code(), message));
-    }
-    reply
+fn remove(form: &mut Form) -> Declared {
+    let name = form.subject("Remove", "name", "db rm");
+    form.confirm_by_typing(&name);
+    let outcome = Outcome::Moved(format!("Removing {name}."), widgets::url("databases", &[]));
+    Ok(call(rpc::databases::REMOVE, v1::RemoveDatabaseRequest { name, ..Default::default() }, |_| outcome))
 }

@@ -1,134 +1,108 @@
 //! Requests for another tenant's app, the answers to them, and their values.
 
-use super::dialogs::{dialog, dialog_url};
-use super::{Outcome, unknown_action};
-use crate::pages::Context;
-use crate::widgets::{input, quote};
-use maud::{Markup, html};
-use nodectl_project::dotenv;
+use super::{Action, Declared, Form, Outcome, call, variables};
+use crate::identity::Right::{AppDeployer, Owner};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 6] = [
-    "dependency-request",
-    "dependency-withdraw",
-    "dependency-approve",
-    "dependency-set",
-    "dependency-refuse",
-    "dependency-revoke",
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("dependency-request", AppDeployer, request).without_dry_run(),
+    Action::new("dependency-withdraw", AppDeployer, withdraw).without_dry_run().destructive(),
+    Action::new("dependency-approve", Owner, approve).without_dry_run(),
+    Action::new("dependency-set", Owner, set_values).without_dry_run(),
+    Action::new("dependency-unset", Owner, unset_values).without_dry_run().destructive(),
+    Action::new("dependency-refuse", Owner, refuse).without_dry_run(),
+    Action::new("dependency-revoke", Owner, revoke).without_dry_run().destructive(),
 ];
 
-pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
-    let (app, peer, scope) = (context.field("app"), context.field("peer"), context.field("scope"));
-    let reason =
-        html! { label { "Reason (optional)" input name="reason" maxlength="200" autocomplete="off"; } };
-    let affected =
-        if scope.is_empty() { "every environment".to_owned() } else { format!("environment {scope}") };
-
-    let (verb, title, body) = match action {
-        "dependency-request" => {
-            let body = html! {
-                (input("Your app", "app", "", "shop", true))
-                (input("The other tenant's app", "peer", "", "TENANT/APP", true))
-                (input("Environment (optional)", "environment", "", "all", false))
-                (reason)
-            };
-            let command = "network dependency request TENANT/APP -a APP";
-            return Ok(dialog("Request a dependency", &dialog_url(context), body, command, "Request", false));
-        }
-        "dependency-withdraw" => (
-            "Withdraw",
-            format!("Withdraw the request for {peer}"),
-            html! { p { (app) " loses its request or approval in " (affected) ", and the values that came with it." } },
-        ),
-        "dependency-approve" => (
-            "Approve",
-            format!("Approve {peer}"),
-            html! { p { (peer) " can then connect to every port of " (app) "." } (value_fields(scope)) },
-        ),
-        "dependency-set" => (
-            "Save",
-            format!("Values for {peer}"),
-            html! {
-                p { (peer) " is deployed again with the new values. Others keep theirs." }
-                (value_fields(scope))
-                (input("Remove these values", "unset", "", "NAME NAME", false))
-            },
-        ),
-        "dependency-refuse" => (
-            "Refuse",
-            format!("Refuse {peer}"),
-            html! { p { "This answers its pending request in " (affected) ". It can ask again." } (reason) },
-        ),
-        "dependency-revoke" => (
-            "Revoke",
-            format!("Revoke the approval of {peer}"),
-            html! { p { "This ends its approval in " (affected) ". Without one, its connections to " (app) " are closed." } (reason) },
-        ),
-        _ => return Err(unknown_action()),
-    };
-
-    let flag = if scope.is_empty() { String::new() } else { format!(" --environment {}", quote(scope)) };
-    let file = if action == "dependency-set" { " --from-file FILE" } else { "" };
-    let command =
-        format!("network {} {} -a {}{flag}{file}", action.replace('-', " "), quote(peer), quote(app));
-    let is_destructive = matches!(verb, "Withdraw" | "Revoke");
-    Ok(dialog(&title, &dialog_url(context), body, &command, verb, is_destructive))
-}
-
-fn value_fields(scope: &str) -> Markup {
-    html! {
-        @if scope.is_empty() { (input("Only in this environment (optional)", "environment", "", "all", false)) }
-        label {
-            "Values, as NAME=VALUE lines (optional)"
-            textarea class="secret" name="values" rows="4" spellcheck="false" autocomplete="off" {}
-        }
-        p class="dim" { "Values are stored encrypted, reach only that app, and are never shown again." }
-    }
-}
-
-pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
-    let field = |name: &str| context.field(name).trim().to_owned();
-    let (app, peer) = (field("app"), field("peer"));
-    let environment =
-        Some(field("scope")).filter(|scope| !scope.is_empty()).unwrap_or_else(|| field("environment"));
-
-    let change = v1::DependencyChangeRequest {
+fn request(form: &mut Form) -> Declared {
+    form.name("Request", "a dependency", "network dependency request");
+    let request = v1::DependencyChangeRequest {
         tenant: String::new(),
-        app: app.clone(),
-        peer: peer.clone(),
-        environment: environment.clone(),
-        reason: field("reason"),
+        app: form.input("app", "Your app").hint("shop").required().option("-a"),
+        peer: form.input("peer", "The other tenant's app").hint("TENANT/APP").required().argument(),
+        environment: form.input("environment", "Environment").hint("all").option("--environment"),
+        reason: reason(form),
     };
-    let values = || {
-        let values =
-            dotenv::parse(&context.field("values").replace("\r\n", "\n")).map_err(|(line, problem)| {
-                Status::invalid_argument(format!("line {line} of the values: {problem}"))
-            })?;
-        let values = values.into_iter().map(|(name, value)| (name, value.into_bytes())).collect();
-        let unset = field("unset").replace(',', " ").split_whitespace().map(str::to_owned).collect();
-        let (tenant, peer) = (String::new(), peer.clone());
-        Ok::<_, Status>(v1::DependencyValuesRequest { tenant, app, peer, environment, values, unset })
-    };
+    let done = format!("Requested {}.", request.peer);
+    Ok(call(rpc::dependencies::REQUEST, request, |reply| Outcome::changed(reply.changed, done, &[])))
+}
 
-    let client = &context.client;
-    let (reply, done) = match action {
-        "dependency-request" => (client.write(rpc::dependencies::REQUEST, change).await?, "Requested"),
-        "dependency-withdraw" => {
-            (client.write(rpc::dependencies::WITHDRAW, change).await?, "Withdrew the request for")
-        }
-        "dependency-approve" => (client.write(rpc::dependencies::APPROVE, values()?).await?, "Approved"),
-        "dependency-set" => {
-            (client.write(rpc::dependencies::SET_VALUES, values()?).await?, "Changed the values for")
-        }
-        "dependency-refuse" => (client.write(rpc::dependencies::REFUSE, change).await?, "Refused"),
-        "dependency-revoke" => {
-            (client.write(rpc::dependencies::REVOKE, change).await?, "Revoked the approval of")
-        }
-        _ => return Err(unknown_action()),
-    };
-    let done = format!("{done} {peer}.");
+fn withdraw(form: &mut Form) -> Declared {
+    let request = dependency(form, "Withdraw", "withdraw");
+    form.note("A request ends with its approval and its values.");
+    let done = format!("Withdrew the request for {}.", request.peer);
+    Ok(call(rpc::dependencies::WITHDRAW, request, |reply| Outcome::changed(reply.changed, done, &[])))
+}
 
-    let headline = if reply.changed { done } else { "Nothing changed.".to_owned() };
-    Ok(Outcome::Done([vec![headline], reply.notes].concat().join("\n")))
+fn refuse(form: &mut Form) -> Declared {
+    let request =
+        v1::DependencyChangeRequest { reason: reason(form), ..dependency(form, "Refuse", "refuse") };
+    let done = format!("Refused {}.", request.peer);
+    Ok(call(rpc::dependencies::REFUSE, request, |reply| Outcome::changed(reply.changed, done, &[])))
+}
+
+fn revoke(form: &mut Form) -> Declared {
+    form.note("The connections of an app without an approval are closed.");
+    let request =
+        v1::DependencyChangeRequest { reason: reason(form), ..dependency(form, "Revoke", "revoke") };
+    let done = format!("Revoked the approval of {}.", request.peer);
+    Ok(call(rpc::dependencies::REVOKE, request, |reply| Outcome::changed(reply.changed, done, &[])))
+}
+
+fn approve(form: &mut Form) -> Declared {
+    form.note("An approved app can connect to every port.");
+    let request = with_values(approval(form, "Approve", "approve"), form)?;
+    let done = format!("Approved {}.", request.peer);
+    Ok(call(rpc::dependencies::APPROVE, request, |reply| Outcome::changed(reply.changed, done, &[])))
+}
+
+fn set_values(form: &mut Form) -> Declared {
+    let request = with_values(approval(form, "Set values for", "set"), form)?;
+    let done = format!("Changed the values for {}.", request.peer);
+    Ok(call(rpc::dependencies::SET_VALUES, request, |reply| Outcome::changed(reply.changed, done, &[])))
+}
+
+fn unset_values(form: &mut Form) -> Declared {
+    let mut request = approval(form, "Unset a value for", "unset");
+    request.unset = vec![form.input("unset", "Name").required().argument()];
+    let done = format!("Changed the values for {}.", request.peer);
+    Ok(call(rpc::dependencies::SET_VALUES, request, |reply| Outcome::changed(reply.changed, done, &[])))
+}
+
+/// The dependency of the button's row.
+fn dependency(form: &mut Form, verb: &str, subcommand: &str) -> v1::DependencyChangeRequest {
+    let peer = form.subject(verb, "peer", &format!("network dependency {subcommand}"));
+    let environment = form.parameter("scope");
+    form.option("--environment", &environment);
+    if !environment.is_empty() {
+        form.title = format!("{verb} {peer} in {environment}");
+    }
+    v1::DependencyChangeRequest { app: form.app(), peer, environment, ..Default::default() }
+}
+
+/// As [`dependency`], but a request for all environments can be answered for one.
+fn approval(form: &mut Form, verb: &str, subcommand: &str) -> v1::DependencyValuesRequest {
+    let v1::DependencyChangeRequest { app, peer, mut environment, .. } = dependency(form, verb, subcommand);
+    if environment.is_empty() {
+        environment =
+            form.input("environment", "Only in this environment").hint("all").option("--environment");
+    }
+    v1::DependencyValuesRequest { app, peer, environment, ..Default::default() }
+}
+
+fn with_values(
+    request: v1::DependencyValuesRequest,
+    form: &mut Form,
+) -> Result<v1::DependencyValuesRequest, Status> {
+    let field =
+        form.input("values", "Values, as NAME=VALUE lines").hint("stored encrypted, and never shown again");
+    let values = variables::parse(&field.lines(4).secret().verbatim())?;
+    form.option("--from-file", if values.is_empty() { "" } else { ".env" });
+    let values = values.into_iter().map(|(name, value)| (name, value.into_bytes())).collect();
+    Ok(v1::DependencyValuesRequest { values, ..request })
+}
+
+fn reason(form: &mut Form) -> String {
+    form.input("reason", "Reason").hint("optional").option("--reason")
 }

@@ -1,88 +1,81 @@
-//! The dialogs and calls that pause a job, and that stop, retry or skip a part of a run.
+//! Runs and pauses a job, stops, retries or skips a part of a run, and cancels a task.
 
-use super::dialogs::{Content, checkbox};
-use super::is_checked;
-use crate::pages::Context;
-use crate::widgets::quote;
-use maud::html;
+use super::{Action, Declared, Form, announce, number};
+use crate::identity::Right::AppDeployer;
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 5] = ["job-pause", "job-resume", "job-stop", "job-retry", "job-skip"];
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("job-run", AppDeployer, run).without_dry_run(),
+    Action::new("job-pause", AppDeployer, pause).without_dry_run(),
+    Action::new("job-resume", AppDeployer, resume).without_dry_run(),
+    Action::new("job-stop", AppDeployer, stop).without_dry_run().destructive(),
+    Action::new("job-retry", AppDeployer, retry).without_dry_run(),
+    Action::new("job-skip", AppDeployer, skip).without_dry_run().destructive(),
+    Action::new("task-cancel", AppDeployer, cancel_task).without_dry_run().destructive(),
+];
 
-pub(super) fn open_dialog(action: &str, context: &Context) -> Content {
-    let (job, run, step) = (context.field("job"), context.field("run"), context.field("step"));
-    let arguments: Vec<String> =
-        [job, run, step].into_iter().filter(|it| !it.is_empty()).map(quote).collect();
-    let verb = action.trim_start_matches("job-");
-    let command = format!("job {verb} {} -a {}", arguments.join(" "), quote(context.field("app")));
-
-    let subject = if step.is_empty() { format!("{job} #{run}") } else { format!("{step} of {job} #{run}") };
-    let (title, body) = match verb {
-        "pause" => (
-            format!("Pause {job}"),
-            html! {
-                p { "Its due times make no runs, and it raises no alerts. Runs that have started continue." }
-                label { "Reason" input name="reason" maxlength="200"; }
-            },
-        ),
-        "resume" => (
-            format!("Resume {job}"),
-            html! {
-                p { "The due times of the pause are skipped, unless the job has " code { "catch_up = \"all\"" } "." }
-                (checkbox("catch_up", "Run all due times of the pause", false))
-            },
-        ),
-        "stop" => {
-            (format!("Stop {subject}"), html! { p { "Its tasks are cancelled. A cleanup still runs." } })
-        }
-        "retry" => (
-            format!("Retry {subject}"),
-            html! { p { "Failed work gets one more attempt. A run that has ended continues with the serving release." } },
-        ),
-        _ => (
-            format!("Skip {subject}"),
-            html! { p { "The run continues as if this action had succeeded. If it is running, it is cancelled." } },
-        ),
-    };
-
-    (title, command, body)
+fn run(form: &mut Form) -> Declared {
+    let job = form.subject("Run", "job", "job run");
+    let message = format!("Queued a run of {job}.");
+    Ok(announce(rpc::jobs::RUN, v1::RunJobRequest { app: form.app(), job, ..Default::default() }, message))
 }
 
-/// Returns the message for the user.
-pub(super) async fn perform(action: &str, context: &Context) -> Result<String, Status> {
-    let (client, name) = (&context.client, context.field("job"));
-    let (tenant, app, job) = (String::new(), context.field("app").to_owned(), name.to_owned());
-    let run = || {
-        let number = context.field("run").parse::<u64>().ok().filter(|number| *number > 0);
-        number.ok_or_else(|| Status::invalid_argument("the run must be a number from 1"))
-    };
+fn pause(form: &mut Form) -> Declared {
+    let job = form.subject("Pause", "job", "job pause");
+    form.note("A paused job starts no runs and raises no alerts. Runs that have started continue.");
+    let message = format!("Paused {job}.");
+    let reason = form.input("reason", "Reason").option("--reason");
+    let request = v1::PauseJobRequest { tenant: String::new(), app: form.app(), job, reason };
+    Ok(announce(rpc::job_control::PAUSE, request, message))
+}
 
-    match action {
-        "job-pause" => {
-            let request =
-                v1::PauseJobRequest { tenant, app, job, reason: context.field("reason").to_owned() };
-            client.write(rpc::job_control::PAUSE, request).await?;
-            Ok(format!("Paused {name}."))
-        }
-        "job-resume" => {
-            let catch_up = if is_checked(context, "catch_up") { "all" } else { "" }.to_owned();
-            let request = v1::ResumeJobRequest { tenant, app, job, catch_up };
-            client.write(rpc::job_control::RESUME, request).await?;
-            Ok(format!("Resumed {name}."))
-        }
-        "job-stop" => {
-            let run = run()?;
-            client.write(rpc::jobs::STOP, v1::StopJobRequest { tenant, app, job, run }).await?;
-            Ok(format!("Stopping {name} #{run}."))
-        }
-        _ => {
-            let run = run()?;
-            let request =
-                v1::JobActionRequest { tenant, app, job, run, action: context.field("step").to_owned() };
-            let method = if action == "job-retry" { rpc::job_control::RETRY } else { rpc::job_control::SKIP };
-            client.write(method, request).await?;
-            Ok(format!("{name} #{run} continues."))
-        }
-    }
+fn resume(form: &mut Form) -> Declared {
+    let job = form.subject("Resume", "job", "job resume");
+    let message = format!("Resumed {job}.");
+    let catch_up =
+        if form.checkbox("catch_up", "Run all due times of the pause", false) { "all" } else { "" };
+    form.option("--catch-up", catch_up);
+    let request =
+        v1::ResumeJobRequest { tenant: String::new(), app: form.app(), job, catch_up: catch_up.to_owned() };
+    Ok(announce(rpc::job_control::RESUME, request, message))
+}
+
+fn stop(form: &mut Form) -> Declared {
+    let v1::JobActionRequest { tenant, app, job, run, .. } = step(form, "Stop")?;
+    let message = format!("Stopping {job} #{run}.");
+    Ok(announce(rpc::jobs::STOP, v1::StopJobRequest { tenant, app, job, run }, message))
+}
+
+fn retry(form: &mut Form) -> Declared {
+    let request = step(form, "Retry")?;
+    form.note("A run that has ended continues with the serving release.");
+    let message = format!("{} #{} continues.", request.job, request.run);
+    Ok(announce(rpc::job_control::RETRY, request, message))
+}
+
+fn skip(form: &mut Form) -> Declared {
+    let request = step(form, "Skip")?;
+    form.note("The run continues as if this action had succeeded.");
+    let message = format!("{} #{} continues.", request.job, request.run);
+    Ok(announce(rpc::job_control::SKIP, request, message))
+}
+
+/// Names an action on a run, or on one of its steps.
+fn step(form: &mut Form, verb: &str) -> Result<v1::JobActionRequest, Status> {
+    let job = form.subject(verb, "job", &format!("job {}", verb.to_lowercase()));
+    let run = number::<std::num::NonZeroU64>("the run", &form.parameter("run"))?.get();
+    let action = form.parameter("step");
+    form.argument(&run.to_string());
+    form.argument(&action);
+
+    let of = if action.is_empty() { String::new() } else { format!("{action} of ") };
+    form.title = format!("{verb} {of}{job} #{run}");
+    Ok(v1::JobActionRequest { tenant: String::new(), app: form.app(), job, run, action })
+}
+
+fn cancel_task(form: &mut Form) -> Declared {
+    let id = form.subject("Stop task", "id", "job task cancel");
+    let request = v1::TaskRequest { id, ..Default::default() };
+    Ok(announce(rpc::tasks::CANCEL, request, "Cancelled the task.".to_owned()))
 }

@@ -1,131 +1,81 @@
-//! Starts, cancels and resumes stored operations, each with one call. Their page follows them.
+//! The maintenance of nodes, and the control of stored operations.
 
-use super::dialogs::{checkbox, dialog, dialog_url};
-use super::{Outcome, is_checked, unknown_action};
-use crate::pages::Context;
-use crate::widgets::{self, input, quote};
-use maud::{Markup, html};
+use super::{Action, Declared, Form, Outcome, Work, announce, call, operate};
+use crate::identity::Right::{Administrator, Deployer};
 use nodectl_proto::{rpc, v1};
-use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 7] = [
-    "db-upgrade",
-    "db-password",
-    "node-reboot",
-    "node-leave",
-    "operation-cancel",
-    "operation-resume",
-    "operation-abandon",
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("cordon", Administrator, cordon).urgent(),
+    Action::new("uncordon", Administrator, uncordon),
+    Action::new("drain", Administrator, drain).destructive(),
+    Action::new("node-reboot", Administrator, reboot).destructive(),
+    Action::new("node-leave", Administrator, leave).destructive(),
+    Action::new("node-remove", Administrator, remove_dead_node).destructive(),
+    Action::new("operation-cancel", Deployer, undo).destructive(),
+    Action::new("operation-abandon", Deployer, abandon).destructive(),
+    Action::new("operation-resume", Deployer, resume),
 ];
 
-pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
-    let name = context.field("name");
-    let node = context.field("node");
-    let id = context.field("id");
-
-    let (verb, title, command, body) = match action {
-        "db-upgrade" => {
-            let body = html! {
-                p { "The data of " (name) " is copied to a new server. Its apps cannot connect meanwhile. The previous data stays as a second database." }
-                (input("Image", "image", "", "such as postgres:19", true))
-                (input("New name", "new", "", "empty keeps the name", false))
-            };
-            (
-                "Upgrade",
-                format!("Upgrade {name}"),
-                format!("db upgrade {} --image REF --keep-name", quote(name)),
-                body,
-            )
-        }
-        "db-password" => {
-            let body = html! {
-                p { "Its apps are rolled out twice, and can connect throughout." }
-                (checkbox("now", "Revoke the old password first; apps cannot connect until they are rolled out (--now)", false))
-            };
-            ("Change", format!("Change the password of {name}"), format!("db password {}", quote(name)), body)
-        }
-        "node-reboot" => {
-            let body = html! { p { "The machine reboots once its jobs have ended. Its instances are down until it is back." } };
-            ("Reboot", format!("Reboot {node}"), format!("node reboot {}", quote(node)), body)
-        }
-        "node-leave" => {
-            let body = html! {
-                p { "Its instances, images and vote move to other nodes. It is then removed from the cluster." }
-                (input("Type its name to confirm", "confirm", "", "", true))
-            };
-            ("Remove", format!("Remove {node}"), format!("node leave --node {}", quote(node)), body)
-        }
-        "operation-cancel" => {
-            let body =
-                html! { p { "Its steps are undone. Rollouts and restarts that have started still finish." } };
-            ("Undo", format!("Cancel operation {id}"), format!("operation cancel {}", quote(id)), body)
-        }
-        "operation-resume" => {
-            let body = html! { p { "The step that failed is tried again." } };
-            ("Resume", format!("Resume operation {id}"), format!("operation resume {}", quote(id)), body)
-        }
-        "operation-abandon" => {
-            let body = html! { p { "Nothing is undone, so a database may stay closed or a node cordoned." } };
-            (
-                "Abandon",
-                format!("Abandon operation {id}"),
-                format!("operation cancel {} --abandon", quote(id)),
-                body,
-            )
-        }
-        _ => return Err(unknown_action()),
-    };
-    Ok(dialog(&title, &dialog_url(context), body, &command, verb, !matches!(verb, "Change" | "Resume")))
+fn cordon(form: &mut Form) -> Declared {
+    Ok(set_mode(form.subject("Cordon", "node", "node cordon"), true, None, "Cordoned"))
 }
 
-pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
-    let client = &context.client;
-    let field = |name: &str| context.field(name).trim().to_owned();
-    let tenant = String::new();
+fn uncordon(form: &mut Form) -> Declared {
+    Ok(set_mode(form.subject("Uncordon", "node", "node uncordon"), false, Some(false), "Uncordoned"))
+}
 
-    let (verb, operation) = match action {
-        "db-upgrade" => {
-            let request = v1::UpgradeDatabaseRequest {
-                tenant,
-                name: field("name"),
-                image: field("image"),
-                new_name: field("new"),
-                keep_name: field("new").is_empty(),
-            };
-            ("Started", client.write(rpc::database_admin::UPGRADE, request).await?)
-        }
-        "db-password" => {
-            let request = v1::ChangeDatabasePasswordRequest {
-                tenant,
-                name: field("name"),
-                now: is_checked(context, "now"),
-            };
-            ("Started", client.write(rpc::database_admin::CHANGE_PASSWORD, request).await?)
-        }
-        "node-reboot" => {
-            let request = v1::RestartNodesRequest { nodes: vec![field("node")], ..Default::default() };
-            ("Started", client.write(rpc::node_maintenance::REBOOT, request).await?)
-        }
-        "node-leave" if field("confirm") != field("node") => {
-            return Err(Status::invalid_argument(format!("type {} to confirm", field("node"))));
-        }
-        "node-leave" => {
-            let request = v1::LeaveNodeRequest { node: field("node"), force: false };
-            ("Started", client.write(rpc::node_maintenance::LEAVE, request).await?)
-        }
-        "operation-cancel" | "operation-abandon" => {
-            let abandon = action == "operation-abandon";
-            let request = v1::CancelOperationRequest { tenant, id: field("id"), abandon };
-            (
-                if abandon { "Abandoned" } else { "Cancelling" },
-                client.write(rpc::operations::CANCEL, request).await?,
-            )
-        }
-        "operation-resume" => {
-            let request = v1::OperationRequest { tenant, id: field("id") };
-            ("Resumed", client.write(rpc::operations::RESUME, request).await?)
-        }
-        _ => return Err(unknown_action()),
-    };
-    Ok(Outcome::Moved(format!("{verb} operation {}.", operation.id), widgets::url("operations", &[])))
+fn drain(form: &mut Form) -> Declared {
+    Ok(set_mode(form.subject("Drain", "node", "node drain"), true, Some(true), "Draining"))
+}
+
+fn set_mode(node: String, is_cordoned: bool, draining: Option<bool>, done: &str) -> Work {
+    let message = format!("{done} {node}.");
+    let request =
+        v1::SetNodeModeRequest { node, cordoned: Some(is_cordoned), draining, ..Default::default() };
+    announce(rpc::nodes::SET_MODE, request, message)
+}
+
+fn reboot(form: &mut Form) -> Declared {
+    let nodes = vec![form.subject("Reboot", "node", "node reboot")];
+    Ok(operate(
+        rpc::node_maintenance::REBOOT,
+        v1::RestartNodesRequest { nodes, ..Default::default() },
+        "Started",
+    ))
+}
+
+fn leave(form: &mut Form) -> Declared {
+    let node = form.parameter("node");
+    form.name("Remove", &node, "node leave");
+    form.option("--node", &node);
+    form.confirm_by_typing(&node);
+    let force = form.consent("force", "Strand the data of the volumes that cannot move", "--force");
+    Ok(operate(rpc::node_maintenance::LEAVE, v1::LeaveNodeRequest { node, force }, "Started"))
+}
+
+fn remove_dead_node(form: &mut Form) -> Declared {
+    let node = form.subject("Remove", "node", "node rm");
+    form.confirm_by_typing(&node);
+    let outcome = Outcome::Moved(format!("Removed {node}."), "/ui/nodes".to_owned());
+    Ok(call(rpc::nodes::REMOVE, v1::RemoveNodeRequest { node, leaving: false }, |_| outcome))
+}
+
+fn undo(form: &mut Form) -> Declared {
+    let id = form.subject("Undo operation", "id", "operation cancel");
+    form.note("Rollouts and restarts that have started still finish.");
+    let request = v1::CancelOperationRequest { tenant: String::new(), id, abandon: false };
+    Ok(operate(rpc::operations::CANCEL, request, "Undoing"))
+}
+
+fn abandon(form: &mut Form) -> Declared {
+    let id = form.subject("Abandon operation", "id", "operation cancel");
+    form.note("Nothing is undone, so a database may stay closed or a node cordoned.");
+    let request =
+        v1::CancelOperationRequest { tenant: String::new(), id, abandon: form.flag("--abandon", true) };
+    Ok(operate(rpc::operations::CANCEL, request, "Abandoned"))
+}
+
+fn resume(form: &mut Form) -> Declared {
+    let id = form.subject("Resume operation", "id", "operation resume");
+    Ok(operate(rpc::operations::RESUME, v1::OperationRequest { tenant: String::new(), id }, "Resumed"))
 }

@@ -1,102 +1,105 @@
 //! Shows the server's dry run of the request that a dialog's button sends, and holds the button to it.
 //!
-//! `assets/plan.js` posts the form to `do/try/ACTION`. The action then runs as usual, but its client sends the first
-//! change to `DryRuns/Show` and stops. The button's request carries the fingerprint of the plan that was shown.
+//! `assets/plan.js` posts the form to `do/try/ACTION` after each change of a field. The button's request carries the
+//! fingerprint of the plan that was shown.
 
-use crate::client::{Client, Intent};
+use super::form::Form;
+use super::{Action, Call, Planning, Work, find};
 use crate::pages::Context;
-use crate::widgets;
+use crate::{http, remarks, widgets};
+use ::http::Response;
+use bytes::Bytes;
 use maud::{Markup, html};
-use nodectl_proto::v1;
-use serde_json::{Value, json};
-use tonic::Code;
+use nodectl_proto::{rpc, v1};
+use serde_json::json;
+use tonic::body::Body;
+use tonic::{Code, Status};
 
-/// The actions that do nothing before their first change, which has a dry run.
-const ACTIONS: [&str; 28] = [
-    "abort",
-    "app-secret",
-    "config-set",
-    "config-unset",
-    "cordon",
-    "db-detach",
-    "db-remove",
-    "domain-add",
-    "domain-remove",
-    "drain",
-    "pause",
-    "promote",
-    "remove",
-    "restart",
-    "resume",
-    "rollback",
-    "scale",
-    "secret-set",
-    "settings",
-    "start",
-    "stop",
-    "token-revoke",
-    "uncordon",
-    "undelete",
-    "user-remove",
-    "user-role",
-    "variables",
-    "visibility",
-];
-/// These work even if no plan could be shown.
-const URGENT_ACTIONS: [&str; 2] = ["abort", "stop"];
-/// Stands for the fingerprint of a plan that could not be made.
+/// Stands for the fingerprint of a plan that could not be made. No plan has it.
 const NO_PLAN: &str = "none";
+const PLAN_CHANGED: &str = "The plan has changed, so nothing was done. Check it, and confirm again.";
 
-/// The purpose of the action's changes, from the request of `plan.js`.
-pub(super) fn intent(context: &Context) -> Intent {
-    match context.field("plan") {
-        _ if is_dry_run(context) => Intent::DryRun,
-        "" => Intent::Change,
-        shown => Intent::Confirm(shown.to_owned()),
-    }
+/// The reply for `plan.js`: the command and the plan for the fields as they are.
+pub(super) async fn preview(name: &str, form: &mut Form) -> Result<Response<Body>, Status> {
+    let context = form.context();
+    let action = find(name)?;
+    let planned = make(action, form).await;
+
+    let is_refused = planned.is_err() && form.check_fields().is_ok();
+    let (plan, fingerprint) = planned.unwrap_or_else(|error| {
+        let reason = widgets::prose(&form.reword(error.message()));
+        let plan = html! { p class=(if is_refused { "error" } else { "dim" }) { "No plan: " (reason) } };
+        (plan, if action.planning == Planning::Urgent { "" } else { NO_PLAN }.to_owned())
+    });
+    Ok(http::json(&json!({
+        "command": context.scope().apply(form.command()).into_string(),
+        "plan": context.scope().apply(plan).into_string(),
+        "fingerprint": fingerprint,
+        "isRefused": is_refused,
+    })))
 }
 
-/// It has a path of its own, because a server of the previous release would ignore a field, and make the change.
-pub(super) fn is_dry_run(context: &Context) -> bool {
-    context.path.starts_with("do/try/")
-}
+/// The plan and its fingerprint, which is empty if the action has no plan.
+async fn make(action: &Action, form: &mut Form) -> Result<(Markup, String), Status> {
+    let context = form.context();
+    let work = action.declare(form).await;
+    form.check_fields()?;
 
-/// The place for the plan in a dialog that posts to `url`.
-pub(super) fn region(url: &str) -> Markup {
-    let path = url.split('?').next().unwrap_or_default();
-    html! { @if ACTIONS.iter().any(|action| path.ends_with(&format!("/do/{action}"))) {
-        div class="fields" data-plan aria-live="polite" { p class="dim" { "Asking the server what this changes…" } }
-    } }
-}
-
-/// Runs the action as far as its first change, and returns the reply for `plan.js`.
-pub(super) async fn dry_run(action: &str, context: &Context) -> Value {
-    if !ACTIONS.contains(&action) {
-        return json!({"error": "this action has no plan"});
-    }
-
-    let result = Box::pin(super::run(action, context)).await;
-    let (body, fingerprint) = match (context.client.dry_run(), result) {
-        (Some(dry_run), _) => (render(&dry_run, &context.client), dry_run.fingerprint),
-        (None, Ok(_)) => (html! { p { "Nothing changes." } }, NO_PLAN.to_owned()),
-        (None, Err(error)) => {
-            // A server of the previous release has no dry runs.
-            let is_needed = error.code() != Code::Unimplemented && !URGENT_ACTIONS.contains(&action);
-            let body = html! { p class="dim" { "No plan: " (widgets::prose(error.message())) } };
-            (body, if is_needed { NO_PLAN } else { "" }.to_owned())
+    let work = work?;
+    match (form.own_plan.take(), work) {
+        (Some(plan), _) => Ok(plan),
+        (None, Work::Call(Call { method, request, .. }) | Work::Stream { method, request, .. })
+            if action.planning != Planning::Absent =>
+        {
+            of_request(&context, method, request).await
         }
-    };
-    json!({"plan": context.scope().apply(body).into_string(), "fingerprint": fingerprint})
+        _ => Ok((html! {}, String::new())),
+    }
 }
 
-fn render(dry_run: &v1::DryRun, client: &Client) -> Markup {
+/// The server's plan for a request, and its fingerprint.
+pub(super) async fn of_request(
+    context: &Context,
+    method: &str,
+    request: Bytes,
+) -> Result<(Markup, String), Status> {
+    let request = v1::DryRunRequest { method: method.to_owned(), request };
+    match context.client.write(rpc::dry_runs::SHOW, request).await {
+        Ok(dry_run) => Ok((render(&dry_run, method), dry_run.fingerprint)),
+        Err(error) if error.code() == Code::Unimplemented => Ok((
+            html! { p class="dim" { "No plan: this server has no dry run of the action." } },
+            String::new(),
+        )),
+        Err(error) => Err(error),
+    }
+}
+
+/// Refuses if the action's own plan is not the one that was shown. Returns the fingerprint for the server to check.
+pub(super) fn check_own(form: &Form) -> Result<String, Status> {
+    let shown = form.context().field("plan").to_owned();
+    match &form.own_plan {
+        None => Ok(shown),
+        Some((_, present)) if shown.is_empty() || shown == *present => Ok(String::new()),
+        Some(_) => Err(Status::failed_precondition(PLAN_CHANGED)),
+    }
+}
+
+fn render(dry_run: &v1::DryRun, method: &str) -> Markup {
+    let (mut remarks, effects): (Vec<String>, Vec<String>) =
+        dry_run.effects.iter().cloned().partition(|line| widgets::is_warning(line));
+    for remark in remarks::find(method, &dry_run.reply) {
+        if !remarks.contains(&remark) && !effects.contains(&remark) {
+            remarks.push(remark);
+        }
+    }
+
     html! {
         @if dry_run.effects.is_empty() && dry_run.apps.is_empty() { p { "Nothing changes." } }
-        (widgets::list(&dry_run.effects))
+        (widgets::list(&effects))
         @for app in &dry_run.apps {
             @if dry_run.apps.len() > 1 { h3 { (app.app) } }
             (widgets::differences(&app.differences))
         }
-        (widgets::message(&client.remarks().join("\n")))
+        (widgets::message(&remarks.join("\n")))
     }
 }

@@ -1,137 +1,135 @@
 //! The actions on a project's page: values, passwords, updates, backups, restores and its removal.
 
-use super::dialogs::{checkbox, dialog, dialog_url, result};
-use super::{Outcome, builds, is_checked, project_removal, projects, respond};
-use crate::pages::{self, Context};
-use crate::states;
-use crate::widgets::{self, input, quote};
-use http::Response;
-use maud::{Markup, html};
+use super::{Action, Declared, Form, Outcome, Work, call, projects, variables};
+use crate::client::encode;
+use crate::identity::Right::Deployer;
+use crate::{pages, widgets};
+use maud::html;
 use nodectl_proto::{rpc, v1};
-use tonic::Status;
-use tonic::body::Body;
 
-pub(super) const ACTIONS: [&str; 6] =
-    ["project-set", "project-update", "project-backup", "project-restore", "project-passwords", "project-rm"];
+pub(super) const ACTIONS: &[Action] = &[
+    Action::reading("project-set", Deployer, |form| Box::pin(deploy(form, false))),
+    Action::reading("project-update", Deployer, |form| Box::pin(deploy(form, true))),
+    Action::new("project-backup", Deployer, back_up),
+    Action::new("project-restore", Deployer, restore).destructive(),
+    Action::new("project-passwords", Deployer, reveal_passwords).without_dry_run(),
+    Action::new("project-rm", Deployer, remove).destructive(),
+];
 
-pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
-    let project = context.field("project");
-    let mut command = format!("{} {}", action.replace('-', " "), quote(project));
-    let (verb, body) = match action {
-        "project-rm" => return Ok(project_removal::open_dialog(context)),
-        "project-passwords" => {
-            let apps = context.apps_of_project(project);
-            let app = apps.first().map_or("APP", |status| states::app_name(status));
-            let body = html! { p { "The audit log records that you have read them." } };
-            let title = format!("Generated passwords of {project}");
-            return Ok(dialog(
-                &title,
-                &dialog_url(context),
-                body,
-                &format!("exec -a {app} env"),
-                "Reveal",
-                false,
-            ));
-        }
-        "project-backup" => (
-            "Back up",
-            checkbox("stop", "Stop the project even if its volumes are on one node (--stop)", false),
+async fn deploy(form: &mut Form, update: bool) -> Declared {
+    let context = form.context();
+    let project = match update {
+        true => form.subject("Update", "project", "project update"),
+        false => form.subject("Change", "project", "project set"),
+    };
+    let mut request = v1::DeployProjectRequest { project, update, ..Default::default() };
+    let summary = context.client.write(rpc::projects::INSPECT, request.clone()).await?;
+    form.show(pages::projects::summary(&summary));
+
+    let text = form.input("variables", "Values").hint("KEY=value, one a line").lines(3).verbatim();
+    request.variables = variables::parse(&text)?;
+    for (name, value) in &request.variables {
+        form.argument(&format!("{name}={value}"));
+    }
+    if summary.template.is_some() {
+        request.host = form.input("host", "Domain").hint("unchanged").option("--host");
+    }
+    if update {
+        request.leave_volumes = form.leave_volumes("--leave-volumes");
+        request.no_backup = form.consent("no_backup", "Update without a backup", "--no-backup");
+        request.remove_orphans =
+            form.switch("remove_orphans", "Remove the services that it no longer has", "--remove-orphans");
+    }
+    form.output();
+
+    let encoded = encode(request.clone());
+    let steps =
+        Box::pin(async move { projects::start(&context, &summary.project, request, Vec::new()).await });
+    Ok(Work::Stream { method: rpc::projects::DEPLOY.name, request: encoded, steps })
+}
+
+fn back_up(form: &mut Form) -> Declared {
+    let project = form.subject("Back up", "project", "project backup");
+    let stop = form.switch("stop", "Stop the project even if its volumes are on one node", "--stop");
+    let request = v1::BackUpProjectRequest { project, stop, ..Default::default() };
+    Ok(call(rpc::project_backups::CREATE, request, started))
+}
+
+fn restore(form: &mut Form) -> Declared {
+    let request = v1::RestoreProjectRequest {
+        project: form.subject("Restore", "project", "project restore"),
+        id: form.parameter("id"),
+        new_name: form.input("to", "Make a copy instead").hint("a new name").option("--to"),
+        share_databases: form.consent(
+            "share_databases",
+            "Let the copy use the same managed databases",
+            "--share-databases",
         ),
-        "project-restore" => {
-            command = format!("{command} --id {}", quote(context.field("id")));
-            let body = html! {
-                (input("Make a copy instead (--to)", "to", "", "a new name", false))
-                p data-unless="to" {
-                    "The project stops, and starts as it was at the backup. Its present data is backed up first."
-                }
-                p data-if="to" hidden { "A new project gets the backup's data. " (project) " stays as it is." }
-                div data-if="to" hidden {
-                    (checkbox("share_databases", "Let it use the same managed databases (--share-databases)", false))
-                }
-            };
-            ("Restore", body)
-        }
-        _ => {
-            let summary =
-                context.client.write(rpc::projects::INSPECT, deploy_request(action, context)?).await?;
-            let body = html! {
-                (pages::projects::summary(&summary))
-                label { "Values" textarea name="variables" rows="3" spellcheck="false" placeholder="KEY=value, one a line" {} }
-                @if summary.template.is_some() { (input("Domain", "host", "", "unchanged", false)) }
-                pre class="output" role="log" tabindex="0" aria-label="Output" {}
-            };
-            (if action == "project-update" { "Update" } else { "Change" }, body)
-        }
+        in_place: form.consent(
+            "in_place",
+            "Delete the present volumes once they are backed up",
+            "--in-place",
+        ),
+        skip_space_check: form.consent(
+            "ignore_space",
+            "Try although the data seems not to fit",
+            "--ignore-space",
+        ),
+        partial: form.consent(
+            "partial",
+            "Leave the volumes whose data is out of reach as they are",
+            "--partial",
+        ),
+        ..Default::default()
     };
-    Ok(dialog(&format!("{verb} {project}"), &dialog_url(context), body, &command, verb, verb == "Restore"))
+    form.option("--id", &request.id);
+
+    let project = &request.project;
+    if request.new_name == *project {
+        form.object(format!(
+            "a copy needs another name than {project}; leave the field empty to restore {project} itself"
+        ));
+    }
+    Ok(call(rpc::project_backups::RESTORE, request, started))
 }
 
-pub(super) async fn perform(action: &str, context: &Context) -> Result<Response<Body>, Status> {
-    let field = |name: &str| context.field(name).trim().to_owned();
-    let project = field("project");
-    let tenant = String::new();
-    let operation = match action {
-        "project-rm" => return Ok(respond(context, project_removal::perform(context).await)),
-        "project-passwords" => return Ok(respond(context, reveal_passwords(context, &project).await)),
-        "project-backup" => {
-            let request = v1::BackUpProjectRequest {
-                tenant,
-                project,
-                stop: is_checked(context, "stop"),
-                no_stop: false,
-            };
-            context.client.write(rpc::project_backups::CREATE, request).await?
-        }
-        "project-restore" if field("to") == project => {
-            return Err(Status::invalid_argument(format!(
-                "a copy needs another name than {project}; leave the field empty to restore {project} itself"
-            )));
-        }
-        "project-restore" => {
-            let request = v1::RestoreProjectRequest {
-                tenant,
-                project,
-                id: field("id"),
-                new_name: field("to"),
-                share_databases: is_checked(context, "share_databases"),
-                ..Default::default()
-            };
-            context.client.write(rpc::project_backups::RESTORE, request).await?
-        }
-        _ => {
-            let replies =
-                context.client.start(rpc::projects::DEPLOY, deploy_request(action, context)?).await?;
-            let build = context.builds.begin(context, &project, None);
-            return Ok(builds::detach(
-                context,
-                build.clone(),
-                Box::pin(projects::record(build, Vec::new(), replies)),
-            ));
-        }
-    };
-    let message = format!("Started operation {}.", operation.id);
-    let page = widgets::url(&format!("projects/{}", operation.subject), &[]);
-    Ok(respond(context, Ok(Outcome::Moved(message, page))))
+fn started(operation: v1::Operation) -> Outcome {
+    Outcome::Moved(
+        format!("Started operation {}.", operation.id),
+        format!("/ui/projects/{}", operation.subject),
+    )
 }
 
-async fn reveal_passwords(context: &Context, project: &str) -> Result<Outcome, Status> {
-    let request = v1::GetProjectRequest { tenant: String::new(), project: project.to_owned() };
-    let reply = context.client.write(rpc::project_passwords::REVEAL, request).await?;
-    let body = html! {
-        @for (name, value) in &reply.values {
-            p class="password" {
-                span class="dim" { (name) } code { (value) }
-                button type="button" class="quiet" data-copy aria-label={ "Copy " (name) } { "Copy" }
+fn remove(form: &mut Form) -> Declared {
+    let project = form.subject("Remove", "project", "project rm");
+    form.confirm_by_typing(&project);
+    let volumes = form.switch("volumes", "Also move its volumes to the trash", "--volumes");
+
+    let outcome = Outcome::Moved(format!("Removing {project}."), widgets::url("apps", &[]));
+    let request = v1::RemoveProjectRequest { project, volumes, ..Default::default() };
+    Ok(call(rpc::project_lifecycle::REMOVE, request, |_| outcome))
+}
+
+fn reveal_passwords(form: &mut Form) -> Declared {
+    let project = form.subject("Reveal", "project", "");
+    let title = format!("Generated passwords of {project}");
+    form.title.clone_from(&title);
+    form.note("The audit log records that you have read them.");
+
+    let request = v1::GetProjectRequest { tenant: String::new(), project };
+    Ok(call(rpc::project_passwords::REVEAL, request, move |reply| {
+        let body = html! {
+            @for (name, value) in &reply.values {
+                p class="password" {
+                    span class="dim" { (name) } code { (value) }
+                    button type="button" class="quiet" data-copy aria-label={ "Copy " (name) } { "Copy" }
+                }
             }
-        }
-        p class="dim" {
-            @if reply.values.is_empty() { "Its template has generated none." }
-            @else { "These do not follow a later change in an app or in its config." }
-        }
-    };
-    Ok(Outcome::Dialog(result(&format!("Generated passwords of {project}"), body, None)))
-}
-
-fn deploy_request(action: &str, context: &Context) -> Result<v1::DeployProjectRequest, Status> {
-    Ok(v1::DeployProjectRequest { update: action == "project-update", ..projects::request(context)? })
+            p class="dim" {
+                @if reply.values.is_empty() { "Its template has generated none." }
+                @else { "These do not follow a later change in an app or in its config." }
+            }
+        };
+        Outcome::report(&title, body)
+    }))
 }

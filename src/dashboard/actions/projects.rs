@@ -1,12 +1,12 @@
-//! Deploys a template or a Compose file, after showing the images, ports and volumes that it brings.
+//! Deploys a template or a Compose file, after showing its images, ports and volumes, and its plan.
 //!
 //! The summary's button sends the page's form again, with `confirmed`, so that no reply contains a typed password.
 
-use super::{Outcome, builds, deploy, is_checked, with_warnings};
+use super::{Outcome, builds, plan, respond, variables, words};
 use crate::builds::Build;
-use crate::client::Replies;
+use crate::client::{Replies, encode};
 use crate::pages::{Context, projects};
-use crate::widgets;
+use crate::{states, widgets};
 use futures_util::StreamExt;
 use http::Response;
 use maud::html;
@@ -15,47 +15,34 @@ use std::sync::Arc;
 use tonic::Status;
 use tonic::body::Body;
 
-pub(super) fn is_project(context: &Context) -> bool {
-    matches!(context.field("from"), "template" | "compose")
-}
-
-pub(super) fn exists(context: &Context, project: &str) -> bool {
-    context.apps().iter().any(|status| status.project.as_ref().is_some_and(|it| it.name == project))
-}
-
 pub(super) async fn plan(context: &Context) -> Result<Response<Body>, Status> {
     let request = request(context)?;
     let summary = context.client.write(rpc::projects::INSPECT, request.clone()).await?;
     if !summary.refusals.is_empty() {
         return Err(Status::invalid_argument(summary.refusals.join("\n")));
     }
-
-    if is_checked(context, "confirmed") {
-        let replies = context.client.start(rpc::projects::DEPLOY, request).await?;
-        let build = context.builds.begin(context, &summary.project, None);
-        return Ok(builds::detach(
-            context,
-            build.clone(),
-            Box::pin(record(build, summary.warnings, replies)),
-        ));
+    if context.is_checked("confirmed") {
+        return start(context, &summary.project, request, summary.warnings).await;
     }
 
+    let (plan, fingerprint) = plan::of_request(context, rpc::projects::DEPLOY.name, encode(request)).await?;
     let dialog = html! { div class="fields" {
         h2 id="dialog-title" { "Plan for " (summary.project) }
-        @if exists(context, &summary.project) {
-            p class="banner" { "The project " (summary.project) " already exists. This replaces its releases." }
+        @if !context.apps_of_project(&summary.project).is_empty() {
+            p class="banner" { "The project " (summary.project) " already exists." }
         }
         (projects::summary(&summary))
+        (plan)
         div class="actions" {
             button type="button" data-close data-focus { "Cancel" }
-            button type="button" class="primary" data-confirm { "Deploy" }
+            button type="button" class="primary" data-confirm=(fingerprint) { "Deploy" }
         }
     } };
-    Ok(super::respond(context, Ok(Outcome::Dialog(dialog))))
+    Ok(respond(context, Ok(Outcome::Dialog(dialog))))
 }
 
-pub(super) fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
-    let mut variables = deploy::variables(context.field("variables"))?;
+fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
+    let mut variables = variables::parse(context.field("variables"))?;
     for (name, value) in &context.fields.0 {
         // An empty field keeps the default, the generated value or that of the last deploy.
         if let Some(name) = name.strip_prefix("variable.").filter(|_| !value.is_empty()) {
@@ -69,14 +56,29 @@ pub(super) fn request(context: &Context) -> Result<v1::DeployProjectRequest, Sta
         template: field("template"),
         compose: context.field("compose").replace("\r\n", "\n"),
         host: field("host"),
-        publish: context.field("publish").split_whitespace().map(str::to_owned).collect(),
+        publish: words(context.field("publish")),
+        leave_volumes: context.is_checked("leave_volumes"),
+        yes: context.is_checked("leave_volumes"),
         variables,
         ..Default::default()
     })
 }
 
-/// `shown` are the warnings that the user has confirmed.
-pub(super) async fn record(
+/// Starts the deploy if its plan still holds, and follows it. `shown` are the warnings that the user has confirmed.
+pub(super) async fn start(
+    context: &Context,
+    project: &str,
+    request: v1::DeployProjectRequest,
+    shown: Vec<String>,
+) -> Result<Response<Body>, Status> {
+    let replies =
+        context.client.with_plan(context.field("plan")).start(rpc::projects::DEPLOY, request).await?;
+    let build = context.builds.begin(context, project, None);
+    Ok(builds::detach(context, build.clone(), Box::pin(record(context.clone(), build, shown, replies))))
+}
+
+async fn record(
+    context: Context,
     build: Arc<Build>,
     shown: Vec<String>,
     mut replies: Replies<v1::DeployProjectOutput>,
@@ -86,15 +88,26 @@ pub(super) async fn record(
     }
 
     let output = build.progress.borrow().output.clone();
-    let is_new =
-        |line: &&str| widgets::is_warning(line) && !shown.iter().any(|it| line.contains(it.as_str()));
-    let warnings: Vec<String> = output.lines().filter(is_new).map(str::to_owned).collect();
-    Ok(deployed(&build.app, &warnings))
+    let warnings: Vec<String> =
+        output.lines().filter(|line| widgets::is_warning(line)).map(str::to_owned).collect();
+    Ok(finished(&context, &build.app).await?.with_remarks(&warnings, &shown.join("\n")))
 }
 
-pub(super) fn deployed(project: &str, warnings: &[String]) -> Outcome {
-    Outcome::Moved(
-        with_warnings(format!("Deployed {project}."), warnings),
-        widgets::url("apps", &[("q", project)]),
-    )
+/// The outcome of a deploy of the app or project `name` whose output has ended. Its rollouts may not have.
+pub(super) async fn finished(context: &Context, name: &str) -> Result<Outcome, Status> {
+    let mut apps = context.client.write(rpc::apps::LIST, v1::ListAppsRequest::default()).await?.apps;
+    let is_in_project = |app: &v1::AppStatus| app.project.as_ref().is_some_and(|it| it.name == name);
+    let page = match apps.iter().any(is_in_project) {
+        true => widgets::url("apps", &[("q", name)]),
+        false => format!("/ui/apps/{name}"),
+    };
+
+    apps.retain(|app| is_in_project(app) || states::app_name(app) == name);
+    let unfinished: Vec<&str> =
+        apps.iter().filter(|app| states::rollout(app).is_some()).map(states::app_name).collect();
+    let message = match unfinished.join(", ").as_str() {
+        "" => format!("Deployed {name}."),
+        names => format!("The rollout of {names} has not finished. Its page shows what it waits for."),
+    };
+    Ok(Outcome::Moved(message, page))
 }

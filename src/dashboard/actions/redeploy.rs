@@ -1,76 +1,67 @@
 //! Deploys an app again from the source that it remembers.
 
-use super::dialogs::{dialog, dialog_url};
-use super::{Outcome, rolled};
+use super::{Action, Declared, Form, Work, announce, call, deploy, edits};
+use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
-use crate::widgets::{self, quote};
-use maud::{Markup, html};
+use crate::widgets;
 use nodectl_proto::{rpc, v1};
-use tonic::Status;
 
-pub(super) const ACTION: &str = "redeploy";
+pub(super) const ACTIONS: &[Action] =
+    &[Action::reading("redeploy", AppDeployer, |form| Box::pin(redeploy(form)))];
 
-pub(super) async fn open_dialog(context: &Context) -> Result<Markup, Status> {
-    let app = context.field("app");
-    let (title, url, of_app) = (format!("Redeploy {app}"), dialog_url(context), format!("-a {}", quote(app)));
-    if let Some(it) = connection(context).await? {
-        let body = html! { p { "The newest commit of " code { (it.branch) } " of " code { (it.url) } " is deployed." } };
-        return Ok(dialog(&title, &url, body, &format!("git repo set {of_app}"), "Redeploy", false));
+/// Nothing can plan a commit before it is fetched.
+const OF_MANIFEST: &str =
+    "warning: the commit's manifest applies, so routes and processes that it lacks are removed";
+
+async fn redeploy(form: &mut Form) -> Declared {
+    let context = form.context();
+    let app = form.app();
+    form.name("Redeploy", &app, "deploy");
+
+    let request = v1::ListRepositoriesRequest { app: app.clone(), ..Default::default() };
+    if let Some(it) = context.read(rpc::repositories::LIST, request).await?.repositories.first() {
+        form.name("Redeploy", &app, "git repo set");
+        form.set_plan(widgets::message(&format!(
+            "Deploys the newest commit of `{}` of `{}`.\n{OF_MANIFEST}",
+            it.branch, it.url
+        )));
+        let message = format!("Deploying {app} from its repository.");
+        let request = v1::ConnectRepositoryRequest { app, ..Default::default() };
+        return Ok(announce(rpc::repositories::CONNECT_APP, request, message));
     }
 
-    let source = context.app(app).and_then(|status| status.source.clone()).unwrap_or_default();
+    let source = context.app(&app).and_then(|status| status.source.clone()).unwrap_or_default();
     if source.url.starts_with("https://") || source.url.starts_with("http://") {
-        let mut command = format!("deploy --repo {} {of_app}", quote(&source.url));
-        if !source.reference.is_empty() {
-            command += &format!(" --ref {}", quote(&source.reference));
-        }
-        if !source.directory.is_empty() {
-            command += &format!(" {}", quote(&source.directory));
-        }
-        let url = widgets::url("do/plan", &[("from", "repository"), ("app", app), ("replace", "on")]);
-        return Ok(dialog(&title, &url, repository_fields(&source), &command, "Redeploy", false));
+        return Ok(from_repository(form, &context, source));
     }
 
-    let (body, command) = match source.image.as_str() {
-        "" => (
-            html! { p { "The cluster cannot fetch this app's source, so its current image is deployed again." } },
-            format!("deploy {of_app}"),
-        ),
-        image => (
-            html! { p { "The image " code { (image) } " is deployed with the app's settings." } },
-            format!("deploy --image {} {of_app}", quote(image)),
-        ),
-    };
-    Ok(dialog(&title, &url, body, &command, "Redeploy", false))
-}
-
-pub(super) async fn perform(context: &Context) -> Result<Outcome, Status> {
-    let app = context.field("app").to_owned();
-    if connection(context).await?.is_some() {
-        let request = v1::ConnectRepositoryRequest { app: app.clone(), ..Default::default() };
-        let _ = context.client.write(rpc::repositories::CONNECT_APP, request).await?;
-        return Ok(Outcome::Done(format!("Deploying {app} from its repository.")));
+    form.option("--image", &source.image);
+    if source.image.is_empty() {
+        form.note("The cluster cannot fetch this app's source, so its current image is deployed again.");
     }
-
-    let request = v1::EditRequest { app, redeploy: true, ..Default::default() };
-    let reply = context.client.write(rpc::edits::SET, request).await?;
-    Ok(Outcome::Done([rolled(reply.rollout.as_slice()), reply.notes].concat().join("\n")))
+    let options = Some(v1::EditOptions { force: form.supersede(), ..Default::default() });
+    let request = v1::EditRequest { app, redeploy: true, options, ..Default::default() };
+    Ok(call(rpc::edits::SET, request, |reply| edits::outcome(v1::EditReply { changed: true, ..reply })))
 }
 
-async fn connection(context: &Context) -> Result<Option<v1::RepositoryView>, Status> {
-    let request = v1::ListRepositoriesRequest { app: context.field("app").to_owned(), ..Default::default() };
-    let list = context.read(rpc::repositories::LIST, request).await?;
-    Ok(list.repositories.into_iter().next())
-}
+/// Sends the form of New app, with the remembered source.
+fn from_repository(form: &mut Form, context: &Context, source: v1::AppSource) -> Work {
+    form.option("--repo", &source.url);
+    form.option("--ref", &source.reference);
+    form.argument(&source.directory);
+    form.show(widgets::message(&format!("Fetches and builds `{}` again.\n{OF_MANIFEST}", source.url)));
+    form.input("token", "Access token").hint("for a private repository; it is not stored").secret().value();
+    form.leave_volumes("--yes");
+    form.output();
 
-fn repository_fields(source: &v1::AppSource) -> Markup {
-    html! {
-        p { code { (source.url) } " is fetched and built again. The app keeps its settings." }
-        input type="hidden" name="url" value=(source.url);
-        input type="hidden" name="ref" value=(source.reference);
-        input type="hidden" name="directory" value=(source.directory);
-        (widgets::secret_input("Access token", "token", "for a private repository; it is not stored"))
-        (super::dialogs::leave_volumes_checkbox())
-        pre class="output" role="log" tabindex="0" aria-label="Output" {}
-    }
+    let mut context = context.clone();
+    let fields = [
+        ("from", "repository".to_owned()),
+        ("replace", "on".to_owned()),
+        ("url", source.url),
+        ("ref", source.reference),
+        ("directory", source.directory),
+    ];
+    context.fields.0.extend(fields.map(|(name, value)| (name.to_owned(), value)));
+    Work::Steps(Box::pin(deploy::submit_source(context)))
 }

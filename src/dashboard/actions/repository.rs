@@ -1,6 +1,6 @@
 //! Has a server fetch, build and deploy a repository.
 
-use super::{Outcome, builds, deploy, is_checked, projects};
+use super::{Outcome, builds, optional_number, projects, variables};
 use crate::builds::Build;
 use crate::client::Replies;
 use crate::pages::Context;
@@ -13,16 +13,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-/// `nodectl dashboard` clones on the user's machine instead, unless the form has a token.
-pub(super) fn is_for_server(context: &Context) -> bool {
-    context.field("from") == "repository" && (context.builder.is_none() || is_checked(context, "token"))
-}
-
 pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> {
     let field = |name: &str| context.field(name).trim().to_owned();
     let app = app_of(context);
     // There is no plan to confirm, as with `git push`.
-    if (context.app(&app).is_some() || projects::exists(context, &app)) && !is_checked(context, "replace") {
+    if (context.app(&app).is_some() || !context.apps_of_project(&app).is_empty())
+        && !context.is_checked("replace")
+    {
         return Err(Status::failed_precondition(format!(
             "{app} already exists: choose another name, or tick the box that replaces its release"
         )));
@@ -35,10 +32,10 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
         reference: field("ref"),
         directory: field("directory"),
         token: field("token"),
-        allow_http: is_checked(context, "allow_http"),
-        leave_volumes: is_checked(context, "leave_volumes"),
-        port: deploy::port(context)?,
-        env: deploy::variables(context.field("env"))?,
+        allow_http: context.is_checked("allow_http"),
+        leave_volumes: context.is_checked("leave_volumes"),
+        port: optional_number("the port", context.field("port"))?,
+        env: variables::parse(context.field("env"))?,
     };
     let replies = context.client.start(rpc::git_deploys::DEPLOY, request).await?;
 
@@ -47,7 +44,7 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
 }
 
 async fn record(
-    mut context: Context,
+    context: Context,
     build: Arc<Build>,
     mut replies: Replies<v1::DeployRepositoryOutput>,
 ) -> Result<Outcome, Status> {
@@ -55,18 +52,12 @@ async fn record(
         build.write(&String::from_utf8_lossy(&output?.data));
     }
 
-    // A repository with only a Compose file becomes a project.
-    context.refresh();
-    if projects::exists(&context, &build.app) {
-        return Ok(projects::deployed(&build.app, &[]));
-    }
-
     // The output also has the warnings of compilers, so these come from the release.
     let request = v1::AppRequest { app: build.app.clone(), ..Default::default() };
     let releases = context.client.write(rpc::apps::RELEASES, request).await.unwrap_or_default().releases;
     let serving = releases.into_iter().find(|release| release.state == "serving").unwrap_or_default();
-    let message = super::with_warnings(format!("Deployed {}.", build.app), &serving.warnings);
-    Ok(Outcome::Moved(message, widgets::url(&format!("apps/{}", build.app), &[])))
+    let warnings: Vec<String> = serving.warnings.iter().map(|it| widgets::as_warning(it)).collect();
+    Ok(projects::finished(&context, &build.app).await?.with_remarks(&warnings, ""))
 }
 
 /// The app that the form names, or else the one that is named after its repository.

@@ -1,118 +1,79 @@
 //! Creates, builds and removes stacks, and rebuilds the apps on outdated ones.
 
-use super::dialogs::{checkbox, dialog, dialog_url};
-use super::{Outcome, is_checked, unknown_action, with_warnings};
+use super::{Action, Declared, Form, Outcome, Work, announce, respond};
+use crate::identity::Right::{AppDeployer, Owner};
 use crate::pages::Context;
-use crate::widgets::{self, plural, quote};
-use maud::{Markup, html};
+use crate::widgets::{self, plural};
 use nodectl_proto::{rpc, v1};
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 4] = ["stack-create", "stack-build", "stack-remove", "stack-rebuild"];
+pub(super) const ACTIONS: &[Action] = &[
+    Action::new("stack-create", Owner, create).without_dry_run(),
+    Action::reading("stack-build", Owner, |form| Box::pin(build(form))).without_dry_run(),
+    Action::new("stack-remove", Owner, remove).without_dry_run().destructive(),
+    Action::reading("stack-rebuild", AppDeployer, |form| Box::pin(rebuild(form))),
+];
 
 const EXAMPLE: &str = "apt-get update\napt-get upgrade -y\napt-get install -y curl git";
 
-pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
-    let (name, url) = (context.field("name"), dialog_url(context));
-    let target = format!("{}{}", quote(name), if is_checked(context, "cluster") { " --cluster" } else { "" });
-    Ok(match action {
-        "stack-create" => {
-            let body = html! {
-                label { "Name" input name="name" required spellcheck="false" autocomplete="off" autocapitalize="off"; }
-                (definition_fields("", ""))
-                @if context.identity().is_administrator {
-                    (checkbox("cluster", "Offer it to all tenants (--cluster)", false))
-                }
-            };
-            dialog(
-                "New stack",
-                &url,
-                body,
-                "image stack add NAME --base IMAGE --script FILE",
-                "Create and build",
-                false,
-            )
-        }
-        "stack-build" => {
-            let found = context.read(rpc::stacks::GET, named(context)).await?;
-            let base = found.stack.unwrap_or_default().base;
-            let body = html! {
-                p { "The script runs again on a fresh base. If it fails, the current version stays." }
-                (definition_fields(&base, &found.script))
-                (checkbox("no_pull", "Use the cluster's copy of the base image (--no-pull)", false))
-            };
-            dialog(
-                &format!("Build {name}"),
-                &url,
-                body,
-                &format!("image stack build {target}"),
-                "Build",
-                false,
-            )
-        }
-        "stack-remove" => {
-            let body = html! {
-                p { "Its script and its image are deleted. Apps that were built on it keep running." }
-                (checkbox("force", "Remove it even if it is in use (--force)", false))
-            };
-            dialog(&format!("Remove {name}"), &url, body, &format!("image stack rm {target}"), "Remove", true)
-        }
-        "stack-rebuild" => rebuild_dialog(context).await?,
-        _ => return Err(unknown_action()),
-    })
+fn create(form: &mut Form) -> Declared {
+    form.name("Create", "a stack", "image stack add");
+    let name = form.input("name", "Name").required().argument();
+    let is_administrator = form.context().identity().is_administrator;
+    let cluster = is_administrator && form.switch("cluster", "Offer it to all tenants", "--cluster");
+    let stack = Some(v1::StackRequest { tenant: String::new(), name, cluster });
+    Ok(define(form, v1::SetStackRequest { stack, create: true, ..Default::default() }))
 }
 
-pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
-    match action {
-        "stack-create" | "stack-build" => build(context, action == "stack-create").await,
-        "stack-remove" => {
-            let request =
-                v1::RemoveStackRequest { stack: Some(named(context)), force: is_checked(context, "force") };
-            let reply = context.client.write(rpc::stacks::REMOVE, request).await?;
-            let headline = format!("Removed the stack {}.", context.field("name"));
-            Ok(Outcome::Done(with_warnings(headline, &reply.warnings)))
-        }
-        "stack-rebuild" => rebuild(context).await,
-        _ => Err(unknown_action()),
-    }
+async fn build(form: &mut Form) -> Declared {
+    let context = form.context();
+    let stack = named(form, "Build", "image stack build");
+    let found = context.read(rpc::stacks::GET, stack.clone()).await?;
+    let base = found.stack.map(|it| it.base);
+    Ok(define(
+        form,
+        v1::SetStackRequest { stack: Some(stack), create: false, base, script: Some(found.script) },
+    ))
 }
 
-fn named(context: &Context) -> v1::StackRequest {
-    let name = context.field("name").trim().to_owned();
-    v1::StackRequest { tenant: String::new(), name, cluster: is_checked(context, "cluster") }
+fn named(form: &mut Form, verb: &str, subcommand: &str) -> v1::StackRequest {
+    let name = form.subject(verb, "name", subcommand);
+    let is_shared = !form.parameter("cluster").is_empty();
+    v1::StackRequest { tenant: String::new(), name, cluster: form.flag("--cluster", is_shared) }
 }
 
-fn definition_fields(base: &str, script: &str) -> Markup {
-    html! {
-        label {
-            "Base image" input name="base" value=(base) required placeholder="debian:12" spellcheck="false"
-                autocomplete="off" autocapitalize="off";
-        }
-        // HTML drops the first newline of a textarea, which must not be the script's own.
-        label {
-            "Provisioning script" textarea name="script" rows="12" spellcheck="false" placeholder=(EXAMPLE) {
-                "\n" (script)
-            }
-        }
-    }
+/// The fields of a definition, which start as those of `old`.
+fn define(form: &mut Form, old: v1::SetStackRequest) -> Work {
+    let field = form.input("base", "Base image").initial(old.base.as_deref().unwrap_or_default());
+    let base = Some(field.hint("debian:12").required().option("--base"));
+    let field =
+        form.input("script", "Provisioning script").initial(old.script.as_deref().unwrap_or_default());
+    let script = Some(field.hint(EXAMPLE).lines(12).verbatim());
+    form.option("--script", "provision.sh");
+    let no_pull = form.switch("no_pull", "Use the cluster's copy of the base image", "--no-pull");
+
+    let context = form.context();
+    let request = v1::SetStackRequest { base, script, ..old };
+    Work::Steps(Box::pin(async move {
+        let outcome = save_and_build(&context, request, no_pull).await?;
+        Ok(respond(&context, Ok(outcome)))
+    }))
 }
 
 /// Saves the definition, starts the build and opens its log.
-async fn build(context: &Context, create: bool) -> Result<Outcome, Status> {
-    let stack = named(context);
-    let (base, script) = (context.field("base").to_owned(), context.field("script").to_owned());
-    let request =
-        v1::SetStackRequest { stack: Some(stack.clone()), create, base: Some(base), script: Some(script) };
+async fn save_and_build(
+    context: &Context,
+    request: v1::SetStackRequest,
+    no_pull: bool,
+) -> Result<Outcome, Status> {
+    let build = v1::BuildStackRequest { stack: request.stack.clone(), no_pull, limits: None };
     let saved = context.client.write(rpc::stacks::SET, request).await?;
-
-    let request =
-        v1::BuildStackRequest { stack: Some(stack), no_pull: is_checked(context, "no_pull"), limits: None };
-    let task = match context.client.write(rpc::stacks::BUILD, request).await {
+    let task = match context.client.write(rpc::stacks::BUILD, build).await {
         Ok(task) => task,
         Err(error) => {
             let message =
-                format!("The stack {} is saved, but was not built: {}", saved.name, error.message());
+                format!("warning: the stack {} is saved, but was not built: {}", saved.name, error.message());
             return Ok(Outcome::Done(message));
         }
     };
@@ -124,60 +85,44 @@ async fn build(context: &Context, create: bool) -> Result<Outcome, Status> {
     Ok(Outcome::Moved(format!("Building the stack {}.", saved.name), location))
 }
 
-/// The outdated apps that the page or its button selects.
-async fn outdated(context: &Context) -> Result<Vec<v1::StackApp>, Status> {
-    let only = context.field("app");
-    let all_tenants = only.is_empty() && context.identity().sees_whole_cluster();
+fn remove(form: &mut Form) -> Declared {
+    let stack = named(form, "Remove", "image stack rm");
+    let message = format!("Removed the stack {}.", stack.name);
+    let force = form.consent("force", "Remove it although it is in use", "--force");
+    Ok(announce(rpc::stacks::REMOVE, v1::RemoveStackRequest { stack: Some(stack), force }, message))
+}
+
+async fn rebuild(form: &mut Form) -> Declared {
+    let context = form.context();
+    let only = form.app();
+    form.name("Rebuild", if only.is_empty() { "outdated apps" } else { &only }, "image stack rebuild");
+    let all_tenants = form.flag("--all-tenants", only.is_empty() && context.identity().sees_whole_cluster());
+
     let request = v1::ListStacksRequest { tenant: String::new(), all_tenants };
     let mut apps = context.read(rpc::stacks::LIST, request).await?.apps;
-
     apps.retain(|it| it.is_outdated && (only.is_empty() || it.app == only));
     apps.dedup_by(|one, other| one.tenant == other.tenant && one.app == other.app);
-    Ok(apps)
-}
 
-async fn rebuild_dialog(context: &Context) -> Result<Markup, Status> {
     let mut lines = Vec::new();
-    for it in outdated(context).await? {
-        let name =
-            if it.tenant == context.identity().tenant { it.app } else { format!("{}/{}", it.tenant, it.app) };
-        lines.push(match it.obstacle.as_str() {
-            "" => format!("{name}: {} v{} to v{}", it.stack, it.version, it.latest_version),
-            obstacle => format!("{name} is left out, because {obstacle}"),
-        });
-    }
-    let body = html! {
-        p { "The source of the running release is built again and rolled out. Config and counts stay as they are." }
-        (widgets::list(&lines))
-    };
-
-    let (title, command) = match context.field("app") {
-        "" if context.identity().sees_whole_cluster() => {
-            ("outdated apps", "image stack rebuild --all-tenants".to_owned())
-        }
-        "" => ("outdated apps", "image stack rebuild".to_owned()),
-        app => (app, format!("image stack rebuild -a {}", quote(app))),
-    };
-    Ok(dialog(&format!("Rebuild {title}"), &dialog_url(context), body, &command, "Rebuild", false))
-}
-
-async fn rebuild(context: &Context) -> Result<Outcome, Status> {
     let mut by_tenant: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for it in outdated(context).await? {
+    for it in apps {
+        let name = if all_tenants { format!("{}/{}", it.tenant, it.app) } else { it.app.clone() };
         if it.obstacle.is_empty() {
+            lines.push(format!("{name}: {} v{} to v{}", it.stack, it.version, it.latest_version));
             by_tenant.entry(it.tenant).or_default().insert(it.app);
+        } else {
+            lines.push(format!("{name} is left out, because {}", it.obstacle));
         }
     }
+    form.set_plan(widgets::list(&lines));
 
-    let mut count = 0;
-    for (tenant, apps) in by_tenant {
-        count += apps.len();
-        let request = v1::RebuildRequest { tenant, apps: apps.into_iter().collect(), detach: true };
-        drop(context.client.start(rpc::stacks::REBUILD, request).await?);
-    }
-
-    Ok(Outcome::Done(match count {
-        0 => "No app can be rebuilt now.".to_owned(),
-        count => format!("Rebuilding {}. Activity shows each rollout or failure.", plural(count, "app")),
-    }))
+    Ok(Work::Steps(Box::pin(async move {
+        let count = by_tenant.values().map(BTreeSet::len).sum();
+        for (tenant, apps) in by_tenant {
+            let request = v1::RebuildRequest { tenant, apps: apps.into_iter().collect(), detach: true };
+            drop(context.client.start(rpc::stacks::REBUILD, request).await?);
+        }
+        let message = format!("Rebuilding {}. Activity shows each rollout or failure.", plural(count, "app"));
+        Ok(respond(&context, Ok(Outcome::Done(message))))
+    })))
 }

@@ -1,8 +1,7 @@
 // Opens dialogs and submits forms. The server replies with `html`, `message`, `location` or `error`.
 
-import { followFields } from "./command.js";
 import { parse } from "./patch.js";
-import { Plan } from "./plan.js";
+import { Plan, fieldsOf } from "./plan.js";
 
 const dialog = document.getElementById("dialog");
 
@@ -46,11 +45,10 @@ async function request(url, options, output) {
 
 async function open(html) {
   const content = parse(html);
-  content.querySelectorAll("form").forEach(followFields);
-  const region = content.querySelector("[data-plan]");
-  if (region) {
-    const plan = new Plan(region.closest("form"), region);
-    plans.set(plan.form, plan);
+  const form = content.querySelector("form");
+  if (form) {
+    const plan = new Plan(form);
+    plans.set(form, plan);
     await Promise.race([plan.refresh(), new Promise((resolve) => setTimeout(resolve, PLAN_WAIT_MS))]);
   }
 
@@ -63,26 +61,22 @@ async function open(html) {
 // Sends a form, with the fingerprint of its plan.
 async function send(form, body) {
   const plan = plans.get(form);
-  if (plan && !plan.isCurrent) {
-    await plan.refresh();
-    if (plan.needsReading) return { error: "Check the plan above, and confirm again." };
-  }
-  if (plan) {
-    body.set("plan", plan.fingerprint);
-    body.set("shown", plan.region.textContent);
-  }
+  if (plan && !(await plan.confirm(body))) return { error: "Check the plan above, and confirm again." };
 
   // A browser repeats a POST by itself when a reused connection breaks.
   const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
   const reply = await request(form.action, { method: "POST", headers, body }, form.querySelector(".output"));
-  if (reply.error) await plan?.refresh();
+  if (reply.error) {
+    form.classList.add("refused");
+    plan?.refresh();
+  }
   return reply;
 }
 
-export async function submit(form, body = new URLSearchParams(new FormData(form))) {
+export async function submit(form, body = fieldsOf(form)) {
   if (form.ariaBusy === "true") return;
   const button = form.querySelector("[data-busy]");
-  const error = form.querySelector(".error");
+  const error = form.querySelector(".error[role=alert]");
   const label = button?.textContent;
   form.ariaBusy = "true";
   if (button) button.textContent = button.dataset.busy;
@@ -119,9 +113,7 @@ export function toast(text) {
 document.addEventListener("submit", (event) => {
   event.preventDefault();
   const form = event.target;
-  const fields = new URLSearchParams(new FormData(form));
-  const hasTime = [...form.querySelectorAll("[type=datetime-local]")].some((input) => input.value);
-  if (hasTime) fields.set("zone", Intl.DateTimeFormat().resolvedOptions().timeZone);
+  const fields = fieldsOf(form);
   if (form.getAttribute("method") !== "get") return submit(form, fields);
 
   // A search goes into the URL.
@@ -133,7 +125,7 @@ document.addEventListener("click", async ({ target }) => {
   if (target.matches("[data-confirm]")) {
     dialog.close();
     const form = document.querySelector("main form");
-    submit(form, new URLSearchParams([...new FormData(form), ["confirmed", "on"]]));
+    submit(form, new URLSearchParams([...new FormData(form), ["confirmed", "on"], ["plan", target.dataset.confirm]]));
   }
   if (target.matches("[data-download]")) {
     const href = URL.createObjectURL(new Blob([dialog.querySelector("pre").textContent], { type: "application/toml" }));

@@ -1,50 +1,79 @@
 // @ts-check
-// Keeps a dialog's plan in step with its fields. `actions/plan.rs` is the other end.
+// Keeps a dialog's command and plan in step with its fields. `actions/plan.rs` is the other end.
 
 const TYPING_PAUSE_MS = 300;
+// No plan has this fingerprint.
+const NO_PLAN = "none";
+
+/** @param {HTMLFormElement} form */
+export function fieldsOf(form) {
+  const fields = new URLSearchParams();
+  new FormData(form).forEach((value, name) => fields.append(name, String(value)));
+  const hasTime = [...form.querySelectorAll("input")].some((input) => input.type === "datetime-local" && input.value);
+  if (hasTime) fields.set("zone", Intl.DateTimeFormat().resolvedOptions().timeZone);
+  return fields;
+}
 
 export class Plan {
   /** The fingerprint of the plan on the screen. Empty if the action may go ahead without one. */
-  fingerprint = "";
+  #fingerprint = "";
   /** Whether the plan on the screen is for the present fields. */
-  isCurrent = false;
+  #isCurrent = false;
   #requests = 0;
   #timer = 0;
+  /** The last request. The next one waits for it, because a plan may be slow and costly. */
+  #pending = Promise.resolve();
 
-  /**
-   * @param {HTMLFormElement} form
-   * @param {Element} region
-   */
-  constructor(form, region) {
+  /** @param {HTMLFormElement} form */
+  constructor(form) {
     this.form = form;
-    this.region = region;
+    this.region = form.querySelector("[data-plan]");
+    this.isUrgent = form.hasAttribute("data-urgent");
     form.addEventListener("input", ({ target }) => {
       if (target instanceof HTMLInputElement && target.name === "confirm") return;
-      this.isCurrent = false;
+      this.#isCurrent = false;
       this.#requests += 1;
       clearTimeout(this.#timer);
       this.#timer = window.setTimeout(() => this.refresh(), TYPING_PAUSE_MS);
     });
   }
 
-  /** Whether the user has to see the plan before the action runs. */
-  get needsReading() {
-    return this.fingerprint !== "" && this.form.querySelector("[data-plan] .banner, [type=submit].danger") !== null;
+  /**
+   * Adds the plan to the button's request. False if the user has to read a new one first.
+   * @param {URLSearchParams} body
+   */
+  async confirm(body) {
+    if (!this.region || (this.isUrgent && !this.#isCurrent)) return true;
+    if (!this.#isCurrent) {
+      await this.refresh();
+      const isRisky = this.form.querySelector("[data-plan] .banner, [type=submit].danger") !== null;
+      if (!this.#isCurrent || (isRisky && this.#fingerprint !== "" && this.#fingerprint !== NO_PLAN)) return false;
+    }
+    body.set("plan", this.#fingerprint);
+    body.set("shown", this.region.textContent ?? "");
+    return true;
   }
 
-  async refresh() {
+  refresh() {
     clearTimeout(this.#timer);
     const number = (this.#requests += 1);
-    const body = new URLSearchParams();
-    new FormData(this.form).forEach((value, name) => body.append(name, String(value)));
-    const url = String(this.form.getAttribute("action")).replace(/\/do\/(?=[\w-]+($|\?))/, "/do/try/");
-    const response = fetch(url, { method: "POST", body });
+    this.#pending = this.#pending.then(() => (number === this.#requests ? this.#load(number) : undefined));
+    return this.#pending;
+  }
+
+  /** @param {number} number */
+  async #load(number) {
+    const url = String(this.form.getAttribute("action")).replace(/\/do\/(?=[\w-]+$)/, "/do/try/");
+    const response = fetch(url, { method: "POST", body: fieldsOf(this.form) });
     const reply = await response.then((it) => it.json()).catch(() => ({ error: "the server did not answer" }));
     if (number !== this.#requests) return;
 
-    if (reply.plan === undefined) this.region.textContent = `No plan: ${reply.error}`;
-    else this.region.innerHTML = reply.plan;
-    this.fingerprint = reply.fingerprint ?? this.fingerprint;
-    this.isCurrent = true;
+    const command = this.form.querySelector("[data-cli]");
+    if (command && reply.command !== undefined) command.innerHTML = reply.command;
+    if (this.region && reply.plan === undefined) this.region.textContent = `No plan: ${reply.error}`;
+    else if (this.region) this.region.innerHTML = reply.plan;
+    if (reply.isRefused) this.form.classList.add("refused");
+    this.#fingerprint = reply.fingerprint ?? (this.isUrgent ? "" : NO_PLAN);
+    this.#isCurrent = true;
   }
 }

@@ -2,7 +2,7 @@
 
 use super::{Context, Page};
 use crate::identity;
-use crate::widgets::{self, button, hint, section};
+use crate::widgets::{self, hint, section};
 use maud::{Markup, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole, TokenKind};
@@ -37,7 +37,7 @@ pub(super) async fn render(context: &Context) -> Page {
             role,
             widgets::filter("Filter users, tokens and keys", context.field("q")),
         ),
-        section("Users", button("Invite", "invite", &[]), users),
+        section("Users", context.button("Invite", "invite", &[]), users),
         section("Tokens", hint("nodectl user token add"), tokens),
         section("SSH keys", hint("nodectl git key add"), keys),
         secrets(context).await,
@@ -78,8 +78,8 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
             }
             td { (widgets::time(user.created_at_ms)) }
             td class="end" {
-                @if grant.is_some() { (button("Change role", "user-role", &of_user)) }
-                (button("Remove", "user-remove", &of_user))
+                @if grant.is_some() { (context.button("Change role", "user-role", &of_user)) }
+                (context.button("Remove", "user-remove", &of_user))
             }
         } }
     });
@@ -107,12 +107,17 @@ fn tokens(context: &Context, views: Vec<v1::TokenView>) -> Markup {
             td { (access(token)) }
             td { (widgets::time(token.created_at_ms)) " by " (token.created_by) }
             td { @if let Some(at) = token.expires_at_ms { (widgets::time(at)) } @else { "never" } }
+            td { (token.used) @if let Some(left) = token.uses_left { ", " (left) " left" } }
             td class="wrap" { (logins) }
-            td class="end" { (button("Revoke", "token-revoke", &[("id", token.id.as_str())])) }
+            td class="end" { (context.button("Revoke", "token-revoke", &[("id", token.id.as_str())])) }
         } }
     });
 
-    widgets::table(&["Token", "Kind", "Role", "Created", "Expires", "Logins", ""], "No tokens.", &mut rows)
+    widgets::table(
+        &["Token", "Kind", "Role", "Created", "Expires", "Used", "Logins", ""],
+        "No tokens.",
+        &mut rows,
+    )
 }
 
 fn access(token: &v1::Token) -> String {
@@ -129,7 +134,7 @@ fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Markup {
             td { (key.name) }
             td { code { (key.fingerprint) } }
             td { @if key.is_inactive { "inactive" } @else { (identity::describe(key.grant.as_ref())) } }
-            td class="end" { (button("Remove", "key-remove", &[("key", key.fingerprint.as_str())])) }
+            td class="end" { (context.button("Remove", "key-remove", &[("key", key.fingerprint.as_str())])) }
         } }
     });
     widgets::table(&["Name", "Fingerprint", "Role", ""], "No keys may push.", &mut rows)
@@ -143,14 +148,15 @@ async fn secrets(context: &Context) -> Markup {
     };
     secrets.retain(|secret| !secret.is_of_database);
 
-    let may_set = context.identity().deploys_in_whole_tenant();
-    let mut rows = secrets.iter().map(|it| html! { tr id={ "secret-" (it.name) } {
-        td { code { (it.name) } }
-        td { (it.version) }
-        td { (widgets::time(it.set_at_ms)) " by " (it.set_by) }
-        td class="wrap" { @for user in &it.used_by { (widgets::link("apps", &user.app)) " " } }
-        td class="end" { @if may_set { (button("Replace", "secret-set", &[("name", it.name.as_str())])) } }
-    } });
+    let mut rows = secrets.iter().map(|it| {
+        html! { tr id={ "secret-" (it.name) } {
+            td { code { (it.name) } }
+            td { (it.version) }
+            td { (widgets::time(it.set_at_ms)) " by " (it.set_by) }
+            td class="wrap" { @for user in &it.used_by { (widgets::link("apps", &user.app)) " " } }
+            td class="end" { (context.button("Replace", "secret-set", &[("name", it.name.as_str())])) }
+        } }
+    });
     let table = widgets::table(&["Secret", "Version", "Set", "Used by", ""], "No secrets.", &mut rows);
-    section("Secrets", html! { @if may_set { (button("Set secret", "secret-set", &[])) } }, table)
+    section("Secrets", context.button("Set secret", "secret-set", &[]), table)
 }

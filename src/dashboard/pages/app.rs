@@ -4,7 +4,7 @@ use super::monitoring::activity;
 use super::source::connections;
 use super::{Context, Page, config, releases, rollout, routes, tasks, topology};
 use crate::states;
-use crate::widgets::{self, button, link, section};
+use crate::widgets::{self, link, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
@@ -65,7 +65,7 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     let path = format!("apps/{target}");
     let shown = TABS.into_iter().filter(|(id, _)| *id == tab || is_offered(status, id));
     let mut tabs = shown.map(|(id, label)| (label, widgets::url(&path, &[("tab", id)]), id == tab));
-    let mut parts = vec![heading(status, target), widgets::tabs("App", &mut tabs)];
+    let mut parts = vec![heading(context, status, target), widgets::tabs("App", &mut tabs)];
     parts.extend(body);
 
     Page::new(target, &command, parts)
@@ -99,7 +99,7 @@ pub(super) fn is_within(name: &str, target: &str) -> bool {
     name.strip_prefix(target).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '.']))
 }
 
-fn heading(status: &v1::AppStatus, target: &str) -> Markup {
+fn heading(context: &Context, status: &v1::AppStatus, target: &str) -> Markup {
     let (app, (ready, wanted)) = (states::app_name(status), states::counts(status));
     let facts = html! {
         @if target != app { span { "in " (link("apps", app)) } }
@@ -113,16 +113,16 @@ fn heading(status: &v1::AppStatus, target: &str) -> Markup {
     let of_app = [("app", app)];
     let is_running = status.release.is_some() && !states::is_stopped(status);
     let actions = html! {
-        @if target == app && !status.is_database { (button("Redeploy", "redeploy", &of_app)) }
+        @if target == app && !status.is_database { (context.button("Redeploy", "redeploy", &of_app)) }
         @if !status.processes.is_empty() {
             a class="button" href=(widgets::url(&format!("apps/{target}"), &[("tab", "shell")])) { "Shell" }
-            @if !status.is_database { (button("Scale", "scale", &of_app)) }
-            @if is_running { (button("Restart", "restart", &[("target", target)])) }
+            @if !status.is_database { (context.button("Scale", "scale", &of_app)) }
+            @if is_running { (context.button("Restart", "restart", &[("target", target)])) }
         }
         @if states::is_stopped(status) {
-            (button("Start", "start", &of_app))
+            (context.button("Start", "start", &of_app))
         } @else if status.is_database && target == app {
-            (button("Stop", "stop", &of_app))
+            (context.button("Stop", "stop", &of_app))
         }
     };
 

@@ -2,7 +2,7 @@
 
 use super::Context;
 use crate::states::Tone;
-use crate::widgets::{self, badge, button, section};
+use crate::widgets::{self, badge, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
@@ -16,7 +16,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
 
     let actions = html! {
         (widgets::filter("Filter variables", context.field("q")))
-        (button("Add variables", "variables", &[("app", app)]))
+        (context.button("Add variables", "variables", &[("app", app)]))
     };
     vec![section("Variables", actions, body)]
 }
@@ -33,9 +33,9 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
             td class="end" {
                 // The app that publishes a variable, or the database, decides its value.
                 @if !it.origin.starts_with("dependency ") {
-                    (button("Edit", if it.is_secret && it.password.is_none() { "app-secret" } else { "config-set" }, &parameters))
+                    (context.button("Edit", if it.is_secret && it.password.is_none() { "app-secret" } else { "config-set" }, &parameters))
                 }
-                @if matches!(it.origin.as_str(), "config set" | "[env]") { (button("Unset", "config-unset", &parameters)) }
+                @if matches!(it.origin.as_str(), "config set" | "[env]") { (context.button("Unset", "config-unset", &parameters)) }
             }
         } }
     });

@@ -2,7 +2,7 @@
 
 use super::{Context, Page};
 use crate::states::Tone;
-use crate::widgets::{self, badge, button, plural, section, time};
+use crate::widgets::{self, badge, plural, section, time};
 use maud::{Markup, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole};
@@ -34,7 +34,7 @@ pub(super) async fn render(context: &Context) -> Page {
         Err(error) => [widgets::unavailable(&error), widgets::unavailable(&error)],
     };
 
-    let new = html! { @if context.identity().has(TenantRole::Deployer) { (button("Request", "dependency-request", &[])) } };
+    let new = context.button("Request", "dependency-request", &[]);
     let parts = vec![
         widgets::heading(
             "Dependencies",
@@ -87,15 +87,15 @@ fn actions(context: &Context, view: &v1::DependencyView) -> Markup {
     // `scope` is the request's environment; a dialog's own field `environment` may narrow it.
     let parameters = [("app", app), ("peer", peer.as_str()), ("scope", view.environment.as_str())];
 
-    let identity = context.identity();
     let offered: &[(&str, &str)] = match view.status.as_str() {
-        _ if !view.is_incoming && identity.has(TenantRole::Deployer) => {
-            &[("Withdraw", "dependency-withdraw")]
-        }
-        _ if !view.is_incoming || !identity.has_in_whole_tenant(TenantRole::Owner) => &[],
+        _ if !view.is_incoming => &[("Withdraw", "dependency-withdraw")],
         "pending" => &[("Approve", "dependency-approve"), ("Refuse", "dependency-refuse")],
-        "approved" => &[("Values", "dependency-set"), ("Revoke", "dependency-revoke")],
+        "approved" => &[
+            ("Values", "dependency-set"),
+            ("Unset a value", "dependency-unset"),
+            ("Revoke", "dependency-revoke"),
+        ],
         _ => &[("Approve", "dependency-approve")],
     };
-    html! { @for (label, action) in offered { (button(label, action, &parameters)) } }
+    html! { @for (label, action) in offered { (context.button(label, action, &parameters)) } }
 }

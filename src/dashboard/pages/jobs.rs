@@ -9,18 +9,18 @@ use std::collections::BTreeSet;
 pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let request = v1::ListJobsRequest { app: app.to_owned(), ..Default::default() };
     let jobs = match context.read(rpc::jobs::LIST, request).await {
-        Ok(reply) => jobs(&reply.jobs),
+        Ok(reply) => jobs(context, &reply.jobs),
         Err(error) => widgets::unavailable(&error),
     };
     let request = v1::JobHistoryRequest { app: app.to_owned(), ..Default::default() };
     let runs = match context.read(rpc::jobs::HISTORY, request).await {
-        Ok(reply) => runs(&reply.runs),
+        Ok(reply) => runs(context, &reply.runs),
         Err(error) => widgets::unavailable(&error),
     };
     vec![section("Jobs", html! {}, jobs), section("Runs", html! {}, runs)]
 }
 
-fn jobs(jobs: &[v1::Job]) -> Markup {
+fn jobs(context: &Context, jobs: &[v1::Job]) -> Markup {
     let mut rows = jobs.iter().map(|it| {
         let job = [("app", it.app.as_str()), ("job", it.name.as_str())];
         html! { tr id={ "job-" (it.name) } {
@@ -43,11 +43,11 @@ fn jobs(jobs: &[v1::Job]) -> Markup {
                 (widgets::prose(&it.problem))
             }
             td class="end" {
-                (widgets::button("Run now", "job-run", &job)) " "
+                (context.button("Run now", "job-run", &job)) " "
                 @if it.pause.is_some() {
-                    (widgets::button("Resume", "job-resume", &job))
+                    (context.button("Resume", "job-resume", &job))
                 } @else {
-                    (widgets::button("Pause", "job-pause", &job))
+                    (context.button("Pause", "job-pause", &job))
                 }
             }
         } }
@@ -60,7 +60,7 @@ fn jobs(jobs: &[v1::Job]) -> Markup {
     )
 }
 
-fn runs(runs: &[v1::JobRun]) -> Markup {
+fn runs(context: &Context, runs: &[v1::JobRun]) -> Markup {
     let mut rows = runs.iter().map(|it| {
         html! { tr id={ "run-" (it.job) "-" (it.number) } {
             td { (it.job) " #" (it.number) }
@@ -68,27 +68,29 @@ fn runs(runs: &[v1::JobRun]) -> Markup {
             td { (it.trigger) }
             td { (time(it.due_at_ms)) }
             td { (tasks::duration(it.started_at_ms, it.finished_at_ms)) }
-            td class="wrap" { @for task in &it.tasks { (task_link(task)) " " } }
+            td class="wrap" { @for task in &it.tasks { (task_link(it, task)) " " } }
             td class="wrap dim" { (widgets::prose(&it.message)) }
-            td class="end wrap" { (run_buttons(it)) }
+            td class="end wrap" { (run_buttons(context, it)) }
         } }
     });
 
     widgets::table(&["Run", "State", "Trigger", "Due", "Took", "Output", "Note", ""], "No runs.", &mut rows)
 }
 
-fn task_link(task: &v1::JobTask) -> Markup {
+fn task_link(run: &v1::JobRun, task: &v1::JobTask) -> Markup {
     html! {
         @if task.id.is_empty() {
             span class="dim" { (task.action) " (" (task.state) ")" }
         } @else {
-            a href={ "/ui/tasks/" (task.id) } { (task.action) " on " (task.node) }
+            @let number = run.number.to_string();
+            @let of_run = [("app", run.app.as_str()), ("job", run.job.as_str()), ("run", number.as_str())];
+            a href=(widgets::url(&format!("tasks/{}", task.id), &of_run)) { (task.action) " on " (task.node) }
         }
     }
 }
 
 /// Retry and Skip for each action whose last attempt did not succeed, and Stop until the run ends.
-fn run_buttons(run: &v1::JobRun) -> Markup {
+fn run_buttons(context: &Context, run: &v1::JobRun) -> Markup {
     let mut failed = BTreeSet::new();
     for task in run.tasks.iter().filter(|_| run.state != "succeeded" && run.state != "queued") {
         let is_last =
@@ -104,7 +106,7 @@ fn run_buttons(run: &v1::JobRun) -> Markup {
             if step.is_empty() || step == run.job { verb.to_owned() } else { format!("{verb} {step}") };
         let parameters =
             [("app", run.app.as_str()), ("job", run.job.as_str()), ("run", number.as_str()), ("step", step)];
-        widgets::button(&label, action, &parameters)
+        context.button(&label, action, &parameters)
     };
     html! {
         @for step in failed { (button("Retry", "job-retry", step)) " " (button("Skip", "job-skip", step)) " " }

@@ -189,6 +189,18 @@ impl Context {
         self.fields.get(name)
     }
 
+    pub fn is_checked(&self, name: &str) -> bool {
+        !self.field(name).is_empty()
+    }
+
+    /// Opens the dialog of an action. Empty for a viewer without its right.
+    pub fn button(&self, label: &str, action: &str, parameters: &[(&str, &str)]) -> Markup {
+        let url = widgets::url(&format!("do/{action}"), parameters);
+        html! { @if super::actions::is_offered(action, self) {
+            button type="button" id=(url) data-dialog=(url) { (label) }
+        } }
+    }
+
     pub fn app(&self, name: &str) -> Option<&v1::AppStatus> {
         self.apps().iter().find(|status| states::app_name(status) == name)
     }

@@ -110,7 +110,7 @@ fn repository(context: &Context, last: &Fields) -> Markup {
     let fields = html! {
         p {
             "This deploys one commit. To deploy each push: "
-            (widgets::button("Connect a repository", "repo-connect", &[("app", context.field("app"))]))
+            (context.button("Connect a repository", "repo-connect", &[("app", context.field("app"))]))
         }
         (input("Repository URL", "url", last.get("url"), "https://example.com/shop.git", true))
         div class="columns" {
@@ -136,7 +136,7 @@ fn repository(context: &Context, last: &Fields) -> Markup {
     if is_local {
         let note =
             "This machine clones it, and you confirm a plan. With a token, a server deploys it at once.";
-        form("repository", "Build", "Cloning and building…", note, fields)
+        form("repository", "Show plan", "Cloning…", note, fields)
     } else {
         form("repository", "Build and deploy", "Deploying…", "It goes on if you leave this page.", fields)
     }

@@ -3,7 +3,7 @@
 use super::monitoring::usage;
 use super::{Context, Page, app, overview, topology};
 use crate::states::{self, Tone};
-use crate::widgets::{self, Bytes, badge, button, link, meter, plural, section};
+use crate::widgets::{self, Bytes, badge, link, meter, plural, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
@@ -127,11 +127,13 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     let of_node = [("node", name)];
     let actions = html! {
         @if node.cordoned || node.draining {
-            (button("Uncordon", "uncordon", &of_node))
-        } @else { (button("Cordon", "cordon", &of_node)) }
-        @if !node.draining { (button("Drain", "drain", &of_node)) }
-        (button("Reboot", "node-reboot", &of_node))
-        @if context.snapshot.nodes.len() > 1 { (button("Remove", "node-leave", &of_node)) }
+            (context.button("Uncordon", "uncordon", &of_node))
+        } @else { (context.button("Cordon", "cordon", &of_node)) }
+        @if !node.draining { (context.button("Drain", "drain", &of_node)) }
+        (context.button("Reboot", "node-reboot", &of_node))
+        @if node.status() == v1::NodeStatus::Down {
+            (context.button("Remove", "node-remove", &of_node))
+        } @else if context.snapshot.nodes.len() > 1 { (context.button("Remove", "node-leave", &of_node)) }
     };
 
     let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
@@ -213,7 +215,7 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
 
     let mut moves = reply.moves.iter().map(|it| {
         html! { tr {
-            td { (link("apps", &it.name)) } td { (it.from) } td { (it.to) }
+            td { (instance_link(&it.name)) } td { (it.from) } td { (it.to) }
         } }
     });
     let interruptions: Vec<String> = reply.interruptions.iter().map(interruption).collect();
@@ -254,6 +256,13 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
             (widgets::table(&["Instance", "From", "To"], "", &mut moves))
         }
     }
+}
+
+/// `name` is `APP/PROCESS.SLOT`, with `TENANT/` before it outside the default tenant.
+fn instance_link(name: &str) -> Markup {
+    let (tenant, instance) =
+        name.split_once('/').filter(|(_, rest)| rest.contains('/')).unwrap_or(("default", name));
+    html! { a href=(crate::scope::url(tenant, &format!("apps/{instance}"))) { (name) } }
 }
 
 fn describe_loss(loss: &v1::SimulatedVolumeLoss) -> String {

@@ -2,7 +2,7 @@
 
 use super::{Context, Page};
 use crate::states::Tone;
-use crate::widgets::{self, badge, button, prose, time};
+use crate::widgets::{self, badge, prose, time};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
@@ -33,7 +33,10 @@ fn row(context: &Context, tenant: &str, operation: &v1::Operation) -> Markup {
         _ => Tone::Degraded,
     };
     let id = [("id", operation.id.as_str())];
-    let warnings = operation.notes.iter().filter(|note| widgets::is_warning(note));
+    // The notes of a finished restore say what it removed, and how to undo it.
+    let is_result = operation.state == "done"
+        && (operation.kind.ends_with("-restore") || operation.kind == "data-rollback");
+    let warnings = operation.notes.iter().filter(|note| is_result || widgets::is_warning(note));
     let refusals = operation.targets.iter().map(|target| &target.error);
     let details = [&operation.waiting, &operation.error].into_iter().chain(refusals).chain(warnings);
 
@@ -50,12 +53,12 @@ fn row(context: &Context, tenant: &str, operation: &v1::Operation) -> Markup {
             @for text in details { @if !text.is_empty() { div class="dim" { (prose(text)) } } }
         }
         td { (time(operation.started_at_ms)) div class="dim" { (operation.started_by) } }
-        td class="end" { @if context.identity().deploys_in_whole_tenant() {
+        td class="end" {
             @if operation.state == "blocked" {
-                (button("Resume", "operation-resume", &id)) (button("Abandon", "operation-abandon", &id))
+                (context.button("Resume", "operation-resume", &id)) (context.button("Abandon", "operation-abandon", &id))
             } @else if operation.can_cancel {
-                (button("Cancel", "operation-cancel", &id))
+                (context.button("Undo", "operation-cancel", &id))
             }
-        } }
+        }
     } }
 }

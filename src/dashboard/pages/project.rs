@@ -2,7 +2,7 @@
 
 use super::{Context, Page};
 use crate::states;
-use crate::widgets::{self, button, link, section};
+use crate::widgets::{self, link, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
@@ -18,16 +18,15 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         return Page::not_found("There is no such project.");
     }
 
-    let may_change = context.identity().deploys_in_whole_tenant();
     let project = [("project", name)];
-    let actions = html! { @if may_change && !apps.is_empty() {
+    let actions = html! { @if !apps.is_empty() {
         @if let Ok(record) = &record {
-            @if record.has_update { (button("Update", "project-update", &project)) }
-            @if !record.template.is_empty() { (button("Passwords", "project-passwords", &project)) }
-            @if record.is_stored { (button("Set values", "project-set", &project)) }
+            @if record.has_update { (context.button("Update", "project-update", &project)) }
+            @if !record.template.is_empty() { (context.button("Passwords", "project-passwords", &project)) }
+            @if record.is_stored { (context.button("Set values", "project-set", &project)) }
         }
-        (button("Back up", "project-backup", &project))
-        (button("Remove", "project-rm", &project))
+        (context.button("Back up", "project-backup", &project))
+        (context.button("Remove", "project-rm", &project))
     } };
     let mut rows = apps.into_iter().map(|app| {
         html! { tr id={ "app-" (states::app_name(app)) } {
@@ -40,7 +39,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     let services = widgets::table(&["App", "State", "Image", "URL"], "The project has no apps.", &mut rows);
     let settings = record.as_ref().map_or_else(widgets::unavailable, settings);
     let backups =
-        backups.as_ref().map_or_else(widgets::unavailable, |it| backup_table(name, &it.backups, may_change));
+        backups.as_ref().map_or_else(widgets::unavailable, |it| backup_table(context, name, &it.backups));
     let operations =
         operations.as_ref().map_or_else(widgets::unavailable, |it| super::operations::table(context, it));
 
@@ -54,7 +53,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     Page::new(name, &format!("nodectl project show {}", widgets::quote(name)), parts)
 }
 
-/// The project's unfinished operations, and the one that finished last if it did not succeed.
+/// The project's unfinished operations, and the one that finished last.
 async fn operations(context: &Context, project: &str) -> Result<v1::ListOperationsReply, Status> {
     let request = v1::ListOperationsRequest { tenant: String::new(), stale: true };
     let mut reply = context.read(rpc::operations::LIST, request).await?;
@@ -64,9 +63,7 @@ async fn operations(context: &Context, project: &str) -> Result<v1::ListOperatio
         .retain(|it| it.kind.starts_with("project-") && it.subject == project && it.tenant == *tenant);
 
     let last_ms = reply.operations.iter().filter_map(|it| it.finished_at_ms).max();
-    reply
-        .operations
-        .retain(|it| it.finished_at_ms.is_none() || (it.finished_at_ms == last_ms && it.state != "done"));
+    reply.operations.retain(|it| it.finished_at_ms.is_none() || it.finished_at_ms == last_ms);
     Ok(reply)
 }
 
@@ -82,7 +79,7 @@ fn settings(record: &v1::ProjectRecord) -> Markup {
     }
 }
 
-fn backup_table(project: &str, backups: &[v1::ProjectBackupView], may_change: bool) -> Markup {
+fn backup_table(context: &Context, project: &str, backups: &[v1::ProjectBackupView]) -> Markup {
     let mut rows = backups.iter().map(|backup| {
         let images: Vec<&str> = backup.images.iter().filter_map(|image| image.split('@').next()).collect();
         let fields = [("project", project), ("id", backup.id.as_str())];
@@ -90,7 +87,7 @@ fn backup_table(project: &str, backups: &[v1::ProjectBackupView], may_change: bo
             td { (widgets::time(backup.at_ms)) " " span class="dim" { (backup.kind) } }
             td { (widgets::word_badge(&backup.status)) }
             td class="wrap" { (images.join(", ")) }
-            td class="end" { @if may_change { (button("Restore", "project-restore", &fields)) } }
+            td class="end" { @if backup.status != "incomplete" { (context.button("Restore", "project-restore", &fields)) } }
         } }
     });
     widgets::table(&["Made", "Status", "Images", ""], "No backups yet.", &mut rows)

@@ -14,6 +14,9 @@ pub(super) fn compose(last: &Fields) -> Markup {
         (input("Project name", "project", last.get("project"), "shop", true))
         (textarea("compose.yaml", "compose", last.get("compose"), EXAMPLE, true))
         (textarea("Its variables, as in a .env file", "variables", "", "KEY=value, one a line", false))
+        label class="check consent" {
+            input type="checkbox" name="leave_volumes"; "Leave behind the volumes that are no longer mounted"
+        }
         p class="dim" { "A file that builds images or mounts other files needs its repository: use that tab." }
     };
     form("compose", "Show plan", "Working…", AFTER_PLAN, fields)

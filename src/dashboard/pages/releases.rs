@@ -12,6 +12,9 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
         Err(error) => return vec![widgets::unavailable(&error), html! {}],
     };
 
+    // After a failed rollout that was not reverted, the app still aims at the failed release.
+    let is_held =
+        context.app(app).and_then(|status| status.app.as_ref()).is_some_and(|it| it.target != it.serving);
     let mut rows = releases.iter().enumerate().map(|(index, release)| {
         let number = release.number.to_string();
         let earlier = releases.get(index + 1).map(|earlier| earlier.number.to_string());
@@ -40,8 +43,12 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
                     @let query = [("tab", "releases"), ("from", earlier.as_str()), ("to", number.as_str())];
                     a href={ (widgets::url(&context.path, &query)) "#changes" } { "Changes" }
                 }
-                @if !matches!(release.state.as_str(), "serving" | "deploying") {
-                    (widgets::button("Roll back", "rollback", &[("app", app), ("release", number.as_str())]))
+                @let of_release = [("app", app), ("release", number.as_str()), ("state", release.state.as_str())];
+                @match release.state.as_str() {
+                    "deploying" => {}
+                    "serving" if !is_held => {}
+                    "failed" | "reverted" | "cancelled" => { (context.button("Deploy again", "rollback", &of_release)) }
+                    _ => { (context.button("Roll back", "rollback", &of_release)) }
                 }
             }
         } }

@@ -2,7 +2,7 @@
 
 use super::Context;
 use crate::states::{self, Tone};
-use crate::widgets::{self, badge, button, prose};
+use crate::widgets::{self, badge, prose};
 use maud::{Markup, html};
 use nodectl_proto::v1::{self, Stage};
 use std::collections::BTreeSet;
@@ -58,9 +58,9 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
 
     let of_app = [("app", app)];
     let actions = html! {
-        @if deployment.stage() == Stage::Trial { (button("Promote", "promote", &of_app)) }
-        @if is_paused { (button("Resume", "resume", &of_app)) } @else { (button("Pause", "pause", &of_app)) }
-        (button("Abort", "abort", &of_app))
+        @if deployment.stage() == Stage::Trial { (context.button("Promote", "promote", &of_app)) }
+        @if is_paused { (context.button("Resume", "resume", &of_app)) } @else { (context.button("Pause", "pause", &of_app)) }
+        (context.button("Abort", "abort", &of_app))
     };
 
     let body = html! {

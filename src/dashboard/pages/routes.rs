@@ -2,7 +2,7 @@
 
 use super::Context;
 use crate::states::{self, Tone};
-use crate::widgets::{self, badge, button, section};
+use crate::widgets::{self, badge, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
@@ -28,13 +28,12 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
     let (has_release, is_private) = (status.release.is_some(), states::is_private(status));
     let visibility = html! {
         @if is_private {
-            span class="dim" { "Private" } (button("Make public", "visibility", &[("app", app), ("public", "1")]))
+            span class="dim" { "Private" } (context.button("Make public", "visibility", &[("app", app), ("public", "1")]))
         } @else if has_release && !has_domains {
-            (button("Make private", "visibility", &[("app", app)]))
+            (context.button("Make private", "visibility", &[("app", app)]))
         }
     };
-    let add =
-        html! { @if has_release && !is_private { (button("Add domain", "domain-add", &[("app", app)])) } };
+    let add = html! { @if has_release && !is_private { (context.button("Add domain", "domain-add", &[("app", app)])) } };
     vec![
         section("Addresses", visibility, addresses),
         section("Domains", add, domains),
@@ -69,7 +68,7 @@ async fn domains(context: &Context, app: &str) -> (Markup, bool) {
             td { @if it.certificate.is_empty() { "none" } @else { (widgets::word_badge(&it.certificate)) } }
             td { (it.processes.join(", ")) }
             td class="wrap dim" { @if let Some(check) = check { (widgets::prose(&check.advice)) } }
-            td class="end" { (button("Remove", "domain-remove", &[("app", app), ("host", it.host.as_str())])) }
+            td class="end" { (context.button("Remove", "domain-remove", &[("app", app), ("host", it.host.as_str())])) }
         } }
     });
 

@@ -3,7 +3,7 @@
 use super::Context;
 use super::storage::databases;
 use crate::states;
-use crate::widgets::{self, Bytes, button, section};
+use crate::widgets::{self, Bytes, section};
 use maud::{Markup, html};
 use nodectl_model::resources::Cpu;
 use nodectl_proto::v1;
@@ -13,8 +13,9 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
     let of_app = [("app", app)];
     // After a failed first deploy, an edit starts from the release that failed.
     let actions = html! { @if status.deployment.is_some() {
-        (button("Change any key", "settings", &of_app))
-        (button("Export", "export", &of_app))
+        (context.button("Change any key", "settings", &of_app))
+        (context.button("Reset a key", "settings-unset", &of_app))
+        (context.button("Export", "export", &of_app))
     } };
     let edits = html! {
         @if !status.edits.is_empty() { (widgets::list(&status.edits)) }
@@ -22,30 +23,31 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
     };
 
     let ending = html! {
-        @if status.release.is_some() && !states::is_stopped(status) { (button("Stop", "stop", &of_app)) }
-        (button("Remove", "remove", &of_app))
+        @if status.release.is_some() && !states::is_stopped(status) { (context.button("Stop", "stop", &of_app)) }
+        (context.button("Remove", "remove", &of_app))
     };
-    let effect =
-        html! { p class="empty" { "A stopped app keeps its settings and data, and can be started again." } };
     vec![
-        section("Processes", html! {}, processes(status)),
+        section("Processes", html! {}, processes(context, status)),
         databases::of_app(context, app).await,
         section("Edits", actions, edits),
-        section("Stop or remove", ending, effect),
+        section("Stop or remove", ending, html! {}),
     ]
 }
 
-fn processes(status: &v1::AppStatus) -> Markup {
+fn processes(context: &Context, status: &v1::AppStatus) -> Markup {
     let app = states::app_name(status);
     let Some(spec) = states::spec(status) else {
         return html! { p class="empty" { "No release is running." } };
     };
 
     let mut rows = spec.processes.iter().map(|(name, it)| {
-        let wanted = status.processes.iter().find(|other| other.process == *name).map(|other| other.wanted);
+        let process = status.processes.iter().find(|other| other.process == *name);
         html! { tr id={ "process-" (name) } {
             td { (name) }
-            td { @if let Some(wanted) = wanted { (wanted) } @if it.autoscale.is_some() { " (autoscaled)" } }
+            td { @if let Some(process) = process {
+                (process.wanted)
+                @if it.autoscale.is_some() { @if process.count_from == "scale" { " (held; autoscaling is suspended)" } @else { " (autoscaled)" } }
+            } }
             td { (Bytes(it.memory_bytes).to_string()) }
             td { (Cpu(it.cpu_milli).to_string()) }
             td { @if let Some(port) = it.port { (port) } }
@@ -55,7 +57,7 @@ fn processes(status: &v1::AppStatus) -> Markup {
                     None => { span class="dim" { "the image's" } }
                 }
             }
-            td class="end" { (button("Edit", "settings", &[("app", app), ("process", name.as_str())])) }
+            td class="end" { (context.button("Edit", "settings", &[("app", app), ("process", name.as_str())])) }
         } }
     });
     let columns = ["Process", "Instances", "Memory", "CPU", "Port", "Command", ""];

@@ -52,6 +52,7 @@ pub(super) fn duration(start_ms: Option<u64>, end_ms: Option<u64>) -> String {
 pub(super) async fn render(context: &Context, id: &str) -> Page {
     // The list may leave out a job's tasks, whose logs can be read all the same.
     let task = list(context, "", "").await.unwrap_or_default().into_iter().find(|task| task.id == id);
+    let of_job = job_facts(context, id).await;
     let facts = html! { @if let Some(task) = &task {
         (widgets::word_badge(&task.state))
         span {
@@ -61,12 +62,29 @@ pub(super) async fn render(context: &Context, id: &str) -> Page {
         }
         span { "started " (widgets::time(task.created_at_ms)) " on " (task.node) }
         @if let Some(status) = task.exit_status { span { "exit status " (status) } }
-    } };
+    } @else { (of_job) } };
 
     let is_running = task.is_some_and(|task| task.state == "running");
-    let actions = html! { @if is_running { (widgets::button("Cancel task", "task-cancel", &[("id", id)])) } };
+    let actions = html! { @if is_running { (context.button("Cancel task", "task-cancel", &[("id", id)])) } };
     let title = format!("Task {id}");
     let output = section("Output", widgets::filter("Search output", context.field("q")), widgets::log_view());
     let command = format!("nodectl job task logs {}", widgets::quote(id));
     Page::new(&title, &command, vec![widgets::heading(&title, facts, actions), output])
+}
+
+/// Empty unless the URL names the job whose task this is.
+async fn job_facts(context: &Context, id: &str) -> Markup {
+    let (app, job) = (context.field("app"), context.field("job"));
+    if job.is_empty() {
+        return html! {};
+    }
+
+    let request = v1::JobHistoryRequest { app: app.to_owned(), job: job.to_owned(), ..Default::default() };
+    let runs = context.read(rpc::jobs::HISTORY, request).await.unwrap_or_default().runs;
+    let task = runs.iter().flat_map(|run| &run.tasks).find(|task| task.id == id);
+    html! {
+        @if let Some(task) = task { (widgets::word_badge(&task.state)) }
+        a href=(widgets::url(&format!("apps/{app}"), &[("tab", "jobs")])) { (job) " #" (context.field("run")) " of " (app) }
+        @if let Some(status) = task.and_then(|task| task.exit_status) { span { "exit status " (status) } }
+    }
 }

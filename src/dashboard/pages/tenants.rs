@@ -2,7 +2,7 @@
 
 use super::{Context, Page};
 use crate::states::Tone;
-use crate::widgets::{self, Bytes, button};
+use crate::widgets::{self, Bytes};
 use crate::{identity, scope};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
@@ -22,10 +22,10 @@ pub(super) async fn render(context: &Context) -> Page {
     let actions = html! {
         (widgets::filter("Filter tenants", context.field("q")))
         @if context.identity().is_administrator {
-            (button("Self-service", "self-service", &[]))
-            (button("New tenant", "tenant-create", &[]))
+            (context.button("Self-service", "self-service", &[]))
+            (context.button("New tenant", "tenant-create", &[]))
         } @else if is_on && status.obstacle.is_empty() {
-            span class="any-role" { (button("New tenant", "tenant-create", &[])) }
+            (context.button("New tenant", "tenant-create", &[]))
         }
     };
     Page::new(
@@ -55,10 +55,10 @@ fn table(context: &Context, mut tenants: Vec<v1::TenantView>) -> Markup {
             td { (share("Volumes", usage.volumes, quota.volumes, count)) }
             td { (share("Volume size", usage.volume_bytes, quota.volume_bytes, bytes)) }
             td class="end" { @if context.identity().is_administrator {
-                (button("Quota", "tenant-quota", &of_tenant))
-                @if it.name != "default" && it.apps == 0 { (button("Remove", "tenant-remove", &of_tenant)) }
+                (context.button("Quota", "tenant-quota", &of_tenant))
+                @if it.name != "default" && it.apps == 0 { (context.button("Remove", "tenant-remove", &of_tenant)) }
             } @else if is_owner && it.is_self_service && it.apps == 0 {
-                span class="any-role" { (button("Remove", "tenant-remove", &of_tenant)) }
+                (context.button("Remove", "tenant-remove", &of_tenant))
             } }
         } }
     });

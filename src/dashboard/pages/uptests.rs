@@ -9,7 +9,7 @@ pub(super) async fn render(context: &Context, target: &str) -> Vec<Markup> {
     let request = v1::UptestRequest { target: target.to_owned(), ..Default::default() };
     let (action, body) = match context.sample(rpc::uptests::GET, request).await {
         Ok(report) if report.configured => {
-            (widgets::button("Run uptests", "uptest-run", &[("target", target)]), table(report.runs))
+            (context.button("Run uptests", "uptest-run", &[("target", target)]), table(report.runs))
         }
         Ok(_) => (html! {}, html! { p class="empty" { "The manifest defines no uptests." } }),
         Err(error) => (html! {}, widgets::unavailable(&error)),

@@ -176,7 +176,8 @@ fn build(client: &Client, repository: &Repository) -> anyhow::Result<v1::DeployR
             error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: ")
         )
     })?;
-    let args = SourceArguments::from_arg_matches(&matches)?;
+    let mut args = SourceArguments::from_arg_matches(&matches)?;
+    args.build.is_plan = repository.is_plan;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let request = runtime.block_on(Box::pin(request_of_repository(args, client)));
     request.map_err(|error| match error.downcast_ref::<Failure>().and_then(|failure| failure.hint.as_ref()) {

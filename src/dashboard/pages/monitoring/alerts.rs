@@ -2,7 +2,7 @@
 
 use crate::pages::{Context, Page};
 use crate::states::Tone;
-use crate::widgets::{self, badge, button, prose, section, time};
+use crate::widgets::{self, badge, prose, section, time};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
@@ -17,7 +17,8 @@ async fn list(context: &Context, app: &str, all: bool) -> Result<v1::AlertList, 
 /// The firing alerts of an app, or of the whole cluster. Empty if there are none.
 pub(in crate::pages) async fn summary(context: &Context, app: &str) -> Markup {
     let mut alerts = list(context, app, false).await.unwrap_or_default().alerts;
-    alerts.retain(|alert| alert.status == "firing");
+    let all = alerts.clone();
+    alerts.retain(|alert| is_firing(alert, &all));
 
     let body = html! { ul class="attention" { @for alert in alerts.iter().take(SUMMARY_MAX) {
         li {
@@ -34,7 +35,7 @@ pub(in crate::pages) async fn summary(context: &Context, app: &str) -> Markup {
 
 pub(in crate::pages) async fn render(context: &Context) -> Page {
     let (alerts, silences) = match list(context, "", true).await {
-        Ok(reply) => (alerts(context, &reply.alerts), silences(&reply.silences)),
+        Ok(reply) => (alerts(context, &reply.alerts), silences(context, &reply.silences)),
         Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
     };
 
@@ -53,13 +54,19 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
     Page::new("Alerts", "nodectl alert ls --all", parts)
 }
 
+/// A covered alert fires for a viewer who cannot see the one that covers it, as it does for the tenant's receivers.
+fn is_firing(alert: &v1::AlertView, visible: &[v1::AlertView]) -> bool {
+    alert.status == "firing"
+        || (alert.status == "covered" && visible.iter().all(|it| it.id != alert.covered_by))
+}
+
 fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Markup {
     let matching: Vec<_> = alerts
         .iter()
         .filter(|it| context.matches(&|| format!("{} {} {} {}", it.rule, it.status, it.summary, it.team)))
         .collect();
     let mut rows = matching.into_iter().map(|it| html! { tr id={ "alert-" (it.id) } {
-        td { (widgets::word_badge(if it.status == "firing" { &it.severity } else { &it.status })) }
+        td { (widgets::word_badge(if is_firing(it, alerts) { &it.severity } else { &it.status })) }
         td { (it.rule) }
         td { @if it.app.is_empty() { (it.subject) } @else { a href=(app_url(&it.app)) { (it.subject) } } }
         td class="wrap wide" {
@@ -72,17 +79,14 @@ fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Markup {
             @if !it.details.is_empty() { details { summary { "Details" } pre { (it.details) } } }
         }
         td { (time(it.started_at_ms)) }
-        td class="end" { @if it.status == "firing" { (button("Silence", "silence", &[("id", it.id.as_str())])) } }
+        td class="end" { @if is_firing(it, alerts) { (context.button("Silence", "silence", &[("id", it.id.as_str())])) } }
     } });
 
-    widgets::table(
-        &["State", "Rule", "Subject", "Summary", "Started", ""],
-        "No alerts in the last hour.",
-        &mut rows,
-    )
+    let columns = ["State", "Rule", "Subject", "Summary", "Started", ""];
+    html! { div class="stacked" { (widgets::table(&columns, "No alerts in the last hour.", &mut rows)) } }
 }
 
-fn silences(silences: &[v1::AlertSilence]) -> Markup {
+fn silences(context: &Context, silences: &[v1::AlertSilence]) -> Markup {
     let mut rows = silences.iter().map(|it| {
         let scope = format!("{} {} {}", it.rule, it.app, it.subject);
         html! { tr id={ "silence-" (it.id) } {
@@ -90,7 +94,7 @@ fn silences(silences: &[v1::AlertSilence]) -> Markup {
             td { (time(it.ends_at_ms)) }
             td { (it.created_by) }
             td class="wrap" { (it.reason) }
-            td class="end" { (button("End", "unsilence", &[("id", it.id.as_str())])) }
+            td class="end" { (context.button("End", "unsilence", &[("id", it.id.as_str())])) }
         } }
     });
 
@@ -112,12 +116,13 @@ async fn receivers(context: &Context) -> Markup {
 
     let mut rows = receivers.iter().map(|it| {
         let named = [("name", it.name.as_str())];
+        let is_own = !identity.is_administrator || identity.sees_whole_cluster() || it.name.contains('/');
         html! { tr id={ "receiver-" (it.name) } {
-            td { (it.name) }
-            td { (it.kind) @if it.deploys { span class="dim" { " with deploys" } } }
+            td { (it.name) @if !is_own { span class="dim" { " of the cluster" } } }
+            td { (it.kind) @if it.critical_only { ", critical only" } @if it.deploys { span class="dim" { " with deploys" } } }
             td { @if it.teams.is_empty() { "all" } @else { (it.teams.join(", ")) } }
             td class="wrap" { @if !it.error.is_empty() { (badge((Tone::Failed, "failing"))) " " (it.error) } }
-            td class="end" { (button("Test", "receiver-test", &named)) (button("Remove", "receiver-remove", &named)) }
+            td class="end" { @if is_own { (context.button("Test", "receiver-test", &named)) (context.button("Remove", "receiver-remove", &named)) } }
         } }
     });
 
@@ -127,7 +132,7 @@ async fn receivers(context: &Context) -> Markup {
         "This tenant has no receivers of its own."
     };
     let table = widgets::table(&["Receiver", "Kind", "Teams", "Delivery", ""], empty, &mut rows);
-    section("Receivers", button("Add receiver", "receiver-add", &[]), table)
+    section("Receivers", context.button("Add receiver", "receiver-add", &[]), table)
 }
 
 /// Empty if they cannot be read.
@@ -138,16 +143,15 @@ async fn destinations(context: &Context) -> Markup {
         return html! {};
     };
 
-    let is_administrator = context.identity().is_administrator;
     let mut rows = reply.destinations.iter().map(|it| {
         html! { tr {
             td { code { (it) } }
-            td class="end" { @if is_administrator { (button("Remove", "destination-remove", &[("name", it.as_str())])) } }
+            td class="end" { (context.button("Remove", "destination-remove", &[("name", it.as_str())])) }
         } }
     });
 
     let empty = "None: tenants can have no receivers until an administrator allows a destination.";
-    let actions = html! { @if is_administrator { (button("Allow", "destination-add", &[])) } };
+    let actions = context.button("Allow", "destination-add", &[]);
     section(
         "Destinations for tenants' receivers",
         actions,

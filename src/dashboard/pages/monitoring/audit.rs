@@ -71,5 +71,5 @@ fn table(context: &Context, mut entries: Vec<v1::AuditEntry>) -> Markup {
     });
 
     let columns = ["Time", "User", "From", "Tenant", "Action", "Target", "Outcome"];
-    widgets::table(&columns, "No entries.", &mut rows)
+    html! { div class="stacked" { (widgets::table(&columns, "No entries.", &mut rows)) } }
 }

@@ -4,7 +4,7 @@ use crate::actions::Outcome;
 use crate::builds::Build;
 use crate::pages::{Context, Page};
 use crate::states::{State, Tone};
-use crate::widgets::{self, badge, button, prose, time};
+use crate::widgets::{self, badge, prose, time};
 use maud::{Markup, html};
 use std::collections::BTreeSet;
 
@@ -24,8 +24,8 @@ pub(in crate::pages) fn render(context: &Context, id: &str) -> Page {
     let progress = build.progress.borrow();
     let result = progress.end.as_ref().map(|(_, result)| result);
     let actions = html! { @match result {
-        None => { @if build.cancel.is_some() { (button("Cancel", "build-cancel", &[("id", id)])) } }
-        Some(Ok(Outcome::Dialog(_))) => { (button("Show plan", "build-result", &[("id", id)])) }
+        None => { @if build.cancel.is_some() { (context.button("Cancel", "build-cancel", &[("id", id)])) } }
+        Some(Ok(Outcome::Dialog(_))) => { (context.button("Show plan", "build-result", &[("id", id)])) }
         Some(Ok(_)) => {}
         Some(Err(_)) => {
             a class="button primary" href=(widgets::url("new", &[("from", build.form.get("from")), ("build", id)])) {

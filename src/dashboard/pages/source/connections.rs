@@ -3,7 +3,7 @@
 use crate::pages::Context;
 use crate::sign_in::copyable;
 use crate::states::Tone;
-use crate::widgets::{self, badge, button, prose, section};
+use crate::widgets::{self, badge, prose, section};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
@@ -22,7 +22,7 @@ pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Markup {
     };
     let actions = html! {
         a class="button" href=(widgets::url("new", &[("app", app)])) { "Deploy" }
-        @if connections.is_empty() { (button("Connect a repository", "repo-connect", &[("app", app)])) }
+        @if connections.is_empty() { (context.button("Connect a repository", "repo-connect", &[("app", app)])) }
     };
     let body = html! {
         @if connections.is_empty() { p class="empty" { "No repository is connected, so a push there deploys nothing." } }
@@ -59,8 +59,8 @@ fn details(context: &Context, connections: &[v1::RepositoryView]) -> Markup {
         div {
             (it.app) " follows " code { (it.branch) } " of " code { (it.url) }
             @if !it.commit.is_empty() { ", now at " code { (format!("{:.8}", it.commit)) } } ". "
-            (button("Disconnect", "repo-disconnect", &[("app", it.app.as_str())]))
-            @if it.status == "failed" { " " (button("Retry", "redeploy", &[("app", it.app.as_str())])) }
+            (context.button("Disconnect", "repo-disconnect", &[("app", it.app.as_str())]))
+            @if it.status == "failed" { " " (context.button("Retry", "redeploy", &[("app", it.app.as_str())])) }
             div class="dim" { (prose(&it.problem)) (widgets::list(&it.warnings)) }
             @if !it.problem.is_empty() && !it.deploy_key.is_empty() { (copyable(&it.deploy_key)) }
             @if !it.message.is_empty() { pre { (it.message) } }

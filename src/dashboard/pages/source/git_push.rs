@@ -2,7 +2,7 @@
 
 use crate::pages::Context;
 use crate::sign_in::copyable;
-use crate::widgets::{self, button, section};
+use crate::widgets::{self, section};
 use maud::{Markup, html};
 use nodectl_model::ids::AppName;
 use nodectl_proto::{rpc, v1};
@@ -26,7 +26,7 @@ pub(in crate::pages) async fn render(context: &Context) -> Markup {
     let Ok(app) = app else { return form };
 
     let body = match context.read(rpc::ssh_keys::LIST, v1::ListSshKeysRequest::default()).await {
-        Ok(keys) => steps(&keys, app.as_str()),
+        Ok(keys) => steps(context, &keys, app.as_str()),
         Err(error) => widgets::unavailable(&error),
     };
     html! { div class="steps" { (form) (body) } }
@@ -55,7 +55,7 @@ fn app_name(context: &Context) -> Result<AppName, String> {
     AppName::new(name).map_err(|error| error.to_string())
 }
 
-fn steps(keys: &v1::SshKeyList, app: &str) -> Markup {
+fn steps(context: &Context, keys: &v1::SshKeyList, app: &str) -> Markup {
     let may_push = |key: &&v1::SshKey| {
         !key.is_inactive
             && key.grant.as_ref().and_then(|grant| grant.app.as_deref()).is_none_or(|only| only == app)
@@ -91,7 +91,7 @@ fn steps(keys: &v1::SshKeyList, app: &str) -> Markup {
     };
 
     html! {
-        (section("1. Allow your key", button("Add SSH key", "key-add", &[("app", app)]), access))
+        (section("1. Allow your key", context.button("Add SSH key", "key-add", &[("app", app)]), access))
         (section("2. Add a manifest", html! {}, source))
         (section("3. Push", html! {}, push))
     }

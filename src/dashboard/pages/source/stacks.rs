@@ -2,17 +2,15 @@
 
 use crate::pages::{Context, Page};
 use crate::states::{self, Tone};
-use crate::widgets::{self, badge, button, prose, section};
+use crate::widgets::{self, badge, prose, section};
 use maud::{Markup, html};
-use nodectl_proto::rpc;
-use nodectl_proto::v1::{self, TenantRole};
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 const COMMAND: &str = "nodectl image stack ls";
 
 pub(in crate::pages) async fn render(context: &Context) -> Page {
-    let is_owner = context.identity().has_in_whole_tenant(TenantRole::Owner);
-    let actions = html! { @if is_owner { (button("New stack", "stack-create", &[])) } };
+    let actions = context.button("New stack", "stack-create", &[]);
     let heading = widgets::heading("Stacks", html! {}, actions);
     let reply = match list(context, context.identity().sees_whole_cluster()).await {
         Ok(reply) => reply,
@@ -23,7 +21,7 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
 
     let is_rebuildable = |app: &v1::StackApp| app.is_outdated && app.obstacle.is_empty();
     let rebuild = html! {
-        @if reply.apps.iter().any(is_rebuildable) { (button("Rebuild outdated apps", "stack-rebuild", &[])) }
+        @if reply.apps.iter().any(is_rebuildable) { (context.button("Rebuild outdated apps", "stack-rebuild", &[])) }
     };
     let apps = section("Apps", rebuild, apps(context, &reply.apps));
     Page::new("Stacks", COMMAND, vec![heading, stacks(context, &reply.stacks), apps])
@@ -43,7 +41,7 @@ pub(in crate::pages) async fn notice(context: &Context, status: &v1::AppStatus) 
             "It runs on " a href="/ui/stacks" { "stack " (app.stack) } " v" (app.version) ", which v"
                 (app.latest_version) " replaces. "
             @if app.obstacle.is_empty() {
-                (button("Rebuild", "stack-rebuild", &[("app", name)]))
+                (context.button("Rebuild", "stack-rebuild", &[("app", name)]))
             } @else {
                 "It cannot be rebuilt, because " (prose(&app.obstacle)) "."
             }
@@ -60,8 +58,7 @@ fn stacks(context: &Context, stacks: &[v1::StackView]) -> Markup {
     let mut rows = stacks.iter().map(|it| {
         let is_cluster = it.tenant.is_empty();
         let is_here = is_cluster || it.tenant == identity.tenant;
-        let may_manage =
-            identity.is_administrator || (!is_cluster && identity.has_in_whole_tenant(TenantRole::Owner));
+        let may_manage = identity.is_administrator || !is_cluster;
         let target = [("name", it.name.as_str()), ("cluster", if is_cluster { "on" } else { "" })];
         let home = if is_cluster { "default" } else { it.tenant.as_str() };
 
@@ -76,7 +73,7 @@ fn stacks(context: &Context, stacks: &[v1::StackView]) -> Markup {
             } }
             td class="wrap dim" { (it.pending) }
             td class="end" { @if is_here && may_manage {
-                (button("Build", "stack-build", &target)) (button("Remove", "stack-remove", &target))
+                (context.button("Build", "stack-build", &target)) (context.button("Remove", "stack-remove", &target))
             } }
         } }
     });
@@ -108,7 +105,7 @@ fn apps(context: &Context, apps: &[v1::StackApp]) -> Markup {
                 @if !it.obstacle.is_empty() { "It cannot be rebuilt, because " (prose(&it.obstacle)) "." }
             }
             td class="end" { @if is_here && it.is_outdated && it.obstacle.is_empty() {
-                (button("Rebuild", "stack-rebuild", &[("app", it.app.as_str())]))
+                (context.button("Rebuild", "stack-rebuild", &[("app", it.app.as_str())]))
             } }
         } }
     });

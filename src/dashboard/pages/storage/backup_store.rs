@@ -3,7 +3,7 @@
 use super::{backups, databases, volumes};
 use crate::pages::{Context, Page};
 use crate::states::{State, Tone};
-use crate::widgets::{self, badge, button, link, prose, section, time};
+use crate::widgets::{self, badge, link, prose, section, time};
 use maud::{Markup, html};
 use nodectl_model::app::backup::format_period;
 use nodectl_proto::{rpc, v1};
@@ -27,8 +27,7 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
         Err(error) => { (widgets::unavailable(error)) }
     } };
     let is_on = store.is_ok_and(|store| store.is_on);
-    let actions =
-        html! { @if is_administrator && is_on { (button("Change the store", "backup-store", &[])) } };
+    let actions = html! { @if is_on { (context.button("Change the store", "backup-store", &[])) } };
 
     let parts =
         vec![widgets::heading("Backups", html! {}, actions), description, report(context, true).await];
@@ -40,7 +39,7 @@ pub(in crate::pages) fn off_notice(context: &Context) -> Markup {
     html! { p class="banner" {
         "Backups are off, so data is lost with its disk. "
         @if context.identity().is_administrator {
-            (button("Set the backup store", "backup-store", &[]))
+            (context.button("Set the backup store", "backup-store", &[]))
         } @else {
             "An administrator turns them on under Settings, Backups."
         }

@@ -3,7 +3,7 @@
 use crate::pages::app::is_within;
 use crate::pages::{Context, Page, tasks};
 use crate::states::{State, Tone};
-use crate::widgets::{self, Bytes, badge, button, link, prose, section, time};
+use crate::widgets::{self, Bytes, badge, link, prose, section, time};
 use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
@@ -36,8 +36,8 @@ pub(in crate::pages) fn consistency(backup: &v1::BackupView) -> Markup {
     html! { (badge(state)) " " span class="dim" { (backup.consistency) } }
 }
 
-pub(in crate::pages) fn restore_button(volume: &str, backup: &v1::BackupView) -> Markup {
-    html! { @if !backup.is_damaged { (button("Restore", "restore", &[("volume", volume), ("id", backup.id.as_str())])) } }
+pub(in crate::pages) fn restore_button(context: &Context, volume: &str, backup: &v1::BackupView) -> Markup {
+    html! { @if !backup.is_damaged { (context.button("Restore", "restore", &[("volume", volume), ("id", backup.id.as_str())])) } }
 }
 
 pub(in crate::pages) async fn render(context: &Context, volume: &str) -> Page {
@@ -58,19 +58,19 @@ pub(in crate::pages) async fn render(context: &Context, volume: &str) -> Page {
         @if let Some(at) = series.verified_at_ms { span { "verified " (time(at)) } }
     };
     let actions = html! {
-        @if list.is_on && series.status != "deleted" { (button("Back up", "backup-run", &[("volume", volume)])) }
-        @if series.count > 0 { (button("Verify", "backup-verify", &[("volume", volume)])) }
+        @if list.is_on && series.status != "deleted" { (context.button("Back up", "backup-run", &[("volume", volume)])) }
+        @if series.count > 0 { (context.button("Verify", "backup-verify", &[("volume", volume)])) }
     };
     let problems = html! { @for text in [&series.error, &series.warning] {
         @if !text.is_empty() { p class="banner" { (prose(text)) } }
     } };
 
-    let backups = section("Backups", html! {}, table(series));
+    let backups = section("Backups", html! {}, table(context, series));
     let operations = operations(context, volume).await;
     Page::new(volume, &command, vec![widgets::heading(volume, facts, actions), problems, backups, operations])
 }
 
-fn table(series: &v1::BackupSeries) -> Markup {
+fn table(context: &Context, series: &v1::BackupSeries) -> Markup {
     let mut rows = series.backups.iter().rev().map(|it| {
         html! { tr id={ "backup-" (it.id) } {
             td { (time(it.at_ms)) }
@@ -80,7 +80,7 @@ fn table(series: &v1::BackupSeries) -> Markup {
             td { @if let Some(release) = it.release { "v" (release) } }
             td { (time(it.expires_at_ms)) }
             td { code { (format!("{:.8}", it.id)) } }
-            td class="end" { (restore_button(&series.volume, it)) }
+            td class="end" { (restore_button(context, &series.volume, it)) }
         } }
     });
 
@@ -138,7 +138,7 @@ pub(in crate::pages) async fn drills(context: &Context, apps: Vec<String>, page_
         widgets::table(&["Instance", "Result", "Ran", "Took", "Backup made", "Note"], empty, &mut rows);
     section(
         "Restore drills",
-        html! { @if !page_app.is_empty() { (button("Run a drill", "drill", &[("volume", page_app)])) } },
+        html! { @if !page_app.is_empty() { (context.button("Run a drill", "drill", &[("volume", page_app)])) } },
         table,
     )
 }

@@ -3,17 +3,17 @@
 use super::{backup_store, volumes};
 use crate::pages::{Context, Page, monitoring};
 use crate::states::{State, Tone};
-use crate::widgets::{self, Bytes, badge, button, link, local_time, prose, section, time};
+use crate::widgets::{self, Bytes, badge, link, local_time, prose, section, time};
 use maud::{Markup, html};
 use nodectl_proto::v1;
 
 pub(in crate::pages) async fn list(context: &Context) -> Page {
-    let may_create = context.identity().deploys_in_whole_tenant();
-    let has_store = may_create && volumes::newest_backups(context, "").await.is_ok_and(|list| list.is_on);
+    let has_store = context.identity().deploys_in_whole_tenant()
+        && volumes::newest_backups(context, "").await.is_ok_and(|list| list.is_on);
     let actions = html! {
         (widgets::filter("Filter databases", context.field("q")))
-        @if has_store { (button("Restore a backup", "db-restore", &[])) }
-        @if may_create { (button("New database", "db-create", &[])) }
+        @if has_store { (context.button("Restore a backup", "db-restore", &[])) }
+        (context.button("New database", "db-create", &[]))
     };
     let body = match context.databases("").await {
         Ok(databases) if databases.is_empty() => html! { div class="blank" {
@@ -65,25 +65,25 @@ pub(in crate::pages) async fn render(context: &Context, name: &str) -> Page {
         code { (status.host) ":" (status.port) }
     };
     let (path, named) = (format!("apps/{name}"), [("name", name)]);
-    let may_change = context.identity().deploys_in_whole_tenant() && status.state != "removing";
+    let may_change = status.state != "removing";
     let is_serving = matches!(status.state.as_str(), "ready" | "degraded" | "updating");
     let actions = html! {
         a href=(widgets::url(&path, &[])) { "Instances" }
         a href=(widgets::url(&path, &[("tab", "logs")])) { "Logs" }
         a href=(widgets::url(&path, &[("tab", "events")])) { "Events" }
         @if may_change && is_serving && status.engine == "postgres" {
-            (button("Fork", "db-fork", &named))
-            (button("Upgrade", "db-upgrade", &named))
-            (button("Change password", "db-password", &named))
+            (context.button("Fork", "db-fork", &named))
+            (context.button("Upgrade", "db-upgrade", &named))
+            (context.button("Change password", "db-password", &named))
         }
-        @if may_change && status.attachments.is_empty() && status.named_by.is_empty() {
-            (button("Remove", "db-remove", &named))
+        @if may_change {
+            (context.button("Remove", "db-remove", &named))
         }
     };
     let reason = html! { @for text in std::iter::once(&status.reason).chain(&status.warnings) {
         @if !text.is_empty() { p class="banner" { (prose(text)) } }
     } };
-    let attach = html! { @if may_change { (button("Attach", "db-attach", &named)) } };
+    let attach = html! { @if may_change { (context.button("Attach", "db-attach", &named)) } };
 
     let mut parts = vec![
         widgets::heading(name, facts, actions),
@@ -111,13 +111,13 @@ pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Markup {
         Ok(databases) => databases,
         Err(error) => return section("Databases", html! {}, widgets::unavailable(&error)),
     };
-    let action = html! { @if context.identity().deploys_in_whole_tenant() {
+    let action = html! {
         @if databases.is_empty() {
-            (button("New database", "db-create", &[]))
+            (context.button("New database", "db-create", &[]))
         } @else {
-            (button("Attach a database", "db-attach", &[("app", app)]))
+            (context.button("Attach a database", "db-attach", &[("app", app)]))
         }
-    } };
+    };
     section("Databases", action, attachments(context, &databases, app))
 }
 
@@ -170,13 +170,13 @@ fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
     let volume = format!("{}/data.1", status.name);
     let actions = html! {
         @if is_postgres {
-            @if backups.latest_restore_ms > 0 && context.identity().deploys_in_whole_tenant() {
-                @if backups.enabled { (button("Back up", "db-backup", &[("name", status.name.as_str())])) }
-                (button("Restore", "db-restore", &[("name", status.name.as_str())]))
+            @if backups.latest_restore_ms > 0 {
+                @if backups.enabled { (context.button("Back up", "db-backup", &[("name", status.name.as_str())])) }
+                (context.button("Restore", "db-restore", &[("name", status.name.as_str())]))
             }
         } @else {
             @if backups.last_backup_ms > 0 { a href={ "/ui/volumes/" (volume) } { "Restore a backup" } }
-            @if backups.enabled { (button("Back up", "backup-run", &[("volume", volume.as_str())])) }
+            @if backups.enabled { (context.button("Back up", "backup-run", &[("volume", volume.as_str())])) }
         }
     };
 
@@ -187,7 +187,7 @@ fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
         } }
         @if backups.last_backup_ms > 0 { p { "The last full backup was " (time(backups.last_backup_ms)) "." } }
         @if backups.latest_restore_ms > 0 { p {
-            "Restorable to any time from " (local_time(backups.earliest_restore_ms)) " to "
+            "Restorable to any time from " (local_time(backups.earliest_restore_ms.next_multiple_of(1000))) " to "
             (local_time(backups.latest_restore_ms)) "."
         } }
     };
@@ -208,8 +208,8 @@ fn attachments(context: &Context, databases: &[v1::DatabaseStatus], app: &str) -
         td class="end" {
             @if database.named_by.contains(&it.app) {
                 span class="dim" { "in its manifest" }
-            } @else if context.identity().deploys_in_whole_tenant() {
-                (button("Detach", "db-detach", &[("name", database.name.as_str()), ("app", it.app.as_str())]))
+            } @else {
+                (context.button("Detach", "db-detach", &[("name", database.name.as_str()), ("app", it.app.as_str())]))
             }
         }
     } });

@@ -3,7 +3,7 @@
 use super::{backup_store, backups};
 use crate::pages::{Context, Page};
 use crate::states::Tone;
-use crate::widgets::{self, Bytes, badge, button, link, prose, section, time};
+use crate::widgets::{self, Bytes, badge, link, prose, section, time};
 use maud::{Markup, html};
 use nodectl_model::app::layer_files::is_trash_name;
 use nodectl_proto::{rpc, v1};
@@ -56,7 +56,7 @@ pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Vec<Markup
 
     let is_wanted = |series: &v1::BackupSeries| !matches!(series.status.as_str(), "opted-out" | "deleted");
     let actions = html! { @if list.is_on && list.volumes.iter().any(is_wanted) {
-        (button("Back up all", "backup-run", &[("volume", app)]))
+        (context.button("Back up all", "backup-run", &[("volume", app)]))
     } };
     let table = section("Volumes and backups", actions, table(context, &volumes, &list));
     let cluster = html! { @if let Some(series) = list.cluster.as_ref().filter(|_| list.is_on) {
@@ -136,8 +136,9 @@ fn row(
             }
         }
         td class="end" {
-            @if is_on && volume.is_some() { (button("Back up", "backup-run", &[("volume", name)])) }
-            @if let Some(newest) = newest { (backups::restore_button(name, newest)) }
+            @if is_on && volume.is_some() { (context.button("Back up", "backup-run", &[("volume", name)])) }
+            @if let Some(newest) = newest { (backups::restore_button(context, name, newest)) }
+            @if volume.is_some_and(|it| it.path.is_empty()) { (context.button("Delete", "volume-remove", &[("volume", name)])) }
         }
     } }
 }
@@ -159,7 +160,7 @@ async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Markup {
             td { @if let Some(usage) = &it.usage { (Bytes(usage.bytes).to_string()) } }
             td { (it.node) }
             td class="end" { @if it.record.as_ref().is_some_and(|record| is_trash_name(&record.name)) { code { "volume export " (name) " --id " (id) } } @else if !is_of_postgres(&name) {
-                (button("Undelete", "undelete", &[("volume", name.as_str()), ("id", id.as_str())]))
+                (context.button("Undelete", "undelete", &[("volume", name.as_str()), ("id", id.as_str())]))
             } }
         } }
     });
