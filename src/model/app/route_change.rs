@@ -62,7 +62,7 @@ impl ClusterState {
 
     /// The releases that have traffic or are about to. There are several during a deployment, with a traffic split,
     /// and beside a failed release that is held.
-    pub fn live_releases(&self, app: &App) -> BTreeSet<ReleaseNumber> {
+    pub fn releases_with_traffic(&self, app: &App) -> BTreeSet<ReleaseNumber> {
         let shared = app.split.iter().flat_map(|split| split.wanted.keys().chain(split.live.keys()));
         shared.copied().chain(app.serving).chain(app.target).collect()
     }

@@ -55,7 +55,7 @@ impl ClusterState {
         let mut app = self.living_app(key)?;
         let is_unchanged = |old: &&Arc<Release>| {
             basis.amended_hash.as_ref() == Some(&old.hash)
-                && self.live_releases(&app).contains(&old.number)
+                && self.releases_with_traffic(&app).contains(&old.number)
                 && self.is_route_change(old, image, spec)
         };
         let Some(old) = self.release(key, basis.release).filter(is_unchanged).cloned() else {

@@ -3,6 +3,7 @@
 mod answers;
 mod autoscale;
 mod bombs;
+mod controls;
 mod deploys;
 mod edits;
 mod health;

@@ -1,6 +1,7 @@
 //! Members of tenants, calling over TLS with certificates and tokens.
 
 mod backups;
+mod controls;
 mod databases;
 mod departures;
 mod dependencies;

@@ -59,7 +59,10 @@ fn remove(world: &mut World) -> Result<(), String> {
 
 fn deploy(world: &mut World, app: &str, keys: &str) -> Result<(), String> {
     host_claims::deploy(world, app, keys)?;
-    end(world, app, DeploymentStatus::Done);
+    // A change of routes alone is done at once.
+    if world.state.app(&key(app)).unwrap().deployment.is_some() {
+        end(world, app, DeploymentStatus::Done);
+    }
     Ok(())
 }
 

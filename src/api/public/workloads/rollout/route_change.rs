@@ -45,7 +45,7 @@ pub(crate) fn plan_amendment(prepared: &Prepared) -> Option<Action> {
         return None;
     };
     let app = state.app(key)?;
-    let live = state.live_releases(app);
+    let live = state.releases_with_traffic(app);
     let base =
         changed_release(state, key, image, spec).filter(|_| app.deployment.is_some() || live.len() > 1)?;
 
