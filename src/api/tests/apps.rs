@@ -33,7 +33,7 @@ async fn deploy_creates_a_release_and_reports_urls_and_defaults() {
     assert_eq!(reply.urls, ["http://shop.localhost:8080/", "http://shop.example:8080/x"]);
     assert!(reply.notes.contains(&"web: port 80 (the image exposes it)".to_owned()), "{:?}", reply.notes);
 
-    let busy = world.deploy("app = \"shop\"").await.expect_err("is being deployed");
+    let busy = world.deploy("app = \"shop\"\nenv.A = \"1\"").await.expect_err("is being deployed");
     assert_eq!(
         code_and_message(&busy),
         (

@@ -130,7 +130,16 @@ async fn the_manifest_of_a_stuck_deployment_with_other_routes_joins_it() {
     let world = shop().await;
     let stuck = world.deploy(&format!("{SHOP}\n{ROUTE}\nenv.A = '1'")).await.unwrap();
 
-    let joined = world.deploy(&format!("{SHOP}\n{CLOSED_ROUTE}\nenv.A = '1'")).await.unwrap();
+    world.apps().pause(v1::AppRequest { app: "shop".into(), ..Default::default() }).await.unwrap();
+
+    let text = format!("{SHOP}\n{CLOSED_ROUTE}\nenv.A = '1'\nimage = 'shop'");
+    let source = v1::ManifestSource { file_name: "nodectl.toml".into(), text };
+    let request = v1::DeployRequest {
+        source: Some(v1::deploy_request::Source::Manifest(source)),
+        ..Default::default()
+    };
+    world.apps().plan(request.clone()).await.unwrap();
+    let joined = world.apps().deploy(request).await.unwrap().into_inner();
     assert_eq!(joined.deployment, stuck.deployment);
     assert!(is_closed(&world));
 }

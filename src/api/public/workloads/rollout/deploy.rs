@@ -121,9 +121,8 @@ impl Api {
             let next = (!records.is_empty()).then_some(Action::ChangeSettings(records));
             let action = prepared.passwords.clone().into_action(prepared.action.clone());
             // The running deployment gets the new routes, and the call then joins it.
-            let is_busy = prepared.state.app(&prepared.app).is_some_and(|app| app.deployment.is_some());
-            if let Some(amendment) =
-                route_change::plan_amendment(&prepared).filter(|_| is_busy && !request.force)
+            if route_change::joins_deployment(&prepared)
+                && let Some(amendment) = route_change::plan_amendment(&prepared)
             {
                 self.propose_with_baselines(amendment).await?;
                 prepared

@@ -152,6 +152,7 @@ impl Api {
         is_deployed: bool,
     ) -> Result<(v1::PlanReply, ClusterState), Fault> {
         let left_volumes = super::left_volumes::find(&prepared);
+        let joins = super::route_change::joins_deployment(&prepared);
         let Prepared {
             app: key, action, spec, hash, image, mut notes, environment_replacement, state, ..
         } = prepared;
@@ -182,7 +183,11 @@ impl Api {
             if spec.processes.values().any(|process| !process.schedule.is_empty()) {
                 present.now = present.now.max(self.store.now());
             }
-            let (foreseen, after, warnings) = foresee_state(&present, &key, action.clone()).await?;
+            let (foreseen, after, warnings) = match foresee_state(&present, &key, action.clone()).await {
+                // The simulation cannot finish every deployment, and this deploy need not wait for it.
+                Err(Fault::Conflict(_)) if joins => (Foreseen::default(), state.clone(), Vec::new()),
+                result => result?,
+            };
             notes.extend(warnings);
             (foreseen, after)
         } else {

@@ -38,6 +38,16 @@ pub(super) fn without_pending_config(
         .then(|| AppSpec { routes: edited.routes.clone(), ..AppSpec::clone(&base.spec) })
 }
 
+/// Whether the deploy is that of the running deployment, perhaps with other routes, and so joins it.
+pub(super) fn joins_deployment(prepared: &Prepared) -> bool {
+    let Prepared { state, app: key, image, spec, hash, action, .. } = prepared;
+    let app = state.app(key).filter(|app| app.deployment.is_some());
+    let is_same =
+        |release: &Arc<Release>| release.hash == *hash || state.is_route_change(release, image, spec);
+    matches!(action, Action::Deploy { force: false, .. })
+        && app.and_then(|app| state.active_release(app)).is_some_and(is_same)
+}
+
 /// The action that gives a change of routes to all live releases. `None` if the deploy changes more, or if the app
 /// is idle, so that the change can be a release of its own.
 pub(crate) fn plan_amendment(prepared: &Prepared) -> Option<Action> {
