@@ -159,9 +159,9 @@ impl ClusterState {
         self.releases_of(app).flat_map(|release| named_secrets(&release.spec)).collect()
     }
 
-    /// A secret that the manifest of `spec` names, and that no retained release of the app names.
-    pub fn newly_named_secret(&self, app: &AppKey, spec: &AppSpec) -> Option<SecretName> {
-        named_secrets(spec).difference(&self.secrets_named_by(app)).next().cloned()
+    /// The secrets that the manifest of `spec` names, and that no retained release of the app names.
+    pub fn newly_named_secrets(&self, app: &AppKey, spec: &AppSpec) -> Vec<SecretName> {
+        named_secrets(spec).difference(&self.secrets_named_by(app)).cloned().collect()
     }
 
     /// The dependency and the spec that its variables come from (`None` for an outside service), or the cause and the fix.

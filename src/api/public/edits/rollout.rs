@@ -9,6 +9,7 @@ use crate::public::workloads::rollout::left_volumes;
 use crate::public::workloads::rollout::plan::{foresee, image_difference, to_plan_differences};
 use crate::public::workloads::rollout::route_change;
 use crate::public::workloads::status::show;
+use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
@@ -122,9 +123,7 @@ impl Api {
         }
 
         // A mistake is reported before any waiting.
-        let plan = self
-            .plan_edit(transaction.state().clone(), key, change, options.force || options.dry_run)
-            .await?;
+        let plan = self.plan_edit(&mut transaction, key, change, options.force || options.dry_run).await?;
         let Plan { prepared, mut reply, base, is_stopped } = plan;
         left_volumes::check(&prepared, options.leave_volumes || options.dry_run)?;
         exposed_routes::check(&prepared, Occasion::Edit)?;
@@ -188,18 +187,23 @@ impl Api {
         Ok(Some(Edited { reply, spec }))
     }
 
+    /// Adds the edit's passwords to `transaction`.
     async fn plan_edit(
         &self,
-        state: ClusterState,
+        transaction: &mut Transaction,
         key: &AppKey,
         change: &Change,
         force: bool,
     ) -> Result<Plan, Fault> {
+        let state = transaction.state().clone();
         let base = base_release(&state, key)?;
         let is_static_site = self.host.image(&base.image).await?.facts().is_static_site;
         let draft = self.draft(&state, &base, change, is_static_site)?;
 
-        let manifest = draft.parse()?;
+        let mut manifest = draft.parse()?;
+        self.take_edited_passwords(transaction, &base, &mut manifest.spec)?;
+        let state = transaction.state().clone();
+
         let is_redeploy = matches!(change, Change::Redeploy);
         let source = base.spec.metadata.source.clone();
         let named = deployed_name(&state, &base).filter(|_| is_redeploy);

@@ -129,3 +129,31 @@ async fn viewer_reads_no_secret_in_the_logs() {
         assert_eq!(String::from_utf8(line).unwrap(), expected);
     }
 }
+
+#[tokio::test]
+async fn password_in_an_edit_is_encrypted_and_the_manifests_own_stays() {
+    for key in ["env.SMTP_PASSWORD", "web.env.SMTP_PASSWORD", "sweep.env.SMTP_PASSWORD"] {
+        let world = two_tenants().await;
+        let ci = world.user(grant("billing", Role::Deployer, Some("shop"))).await;
+        let manifest = "app = 'shop'\nenv.API_KEY = 'from-the-file'\nprocess.web.port = 80\n\
+                        [[job]]\nname = 'sweep'\ncommand = ['true']";
+        ci.ok("Apps/Deploy", deploying(manifest)).await;
+
+        let set = [format!("{key}={PASSWORD}"), "env.KEYCLOAK_URL=https://id.test".to_owned()];
+        let edit = json!({"app": "shop", "set": set, "options": {"force": true}});
+        let reply = ci.ok("Edits/Set", edit.clone()).await;
+        assert!(reply.contains("\"changed\":true") && !reply.contains(PASSWORD), "{reply}");
+        assert!(!world.stores_unencrypted(PASSWORD), "{key}");
+
+        let exported = ci.ok("Edits/Export", json!({"app": "shop"})).await;
+        assert!(exported.contains("https://id.test") && exported.contains("from-the-file"), "{exported}");
+        assert!(!exported.contains(PASSWORD), "{exported}");
+
+        let repeated = ci.ok("Edits/Set", edit).await;
+        assert!(!repeated.contains("\"changed\":true"), "{repeated}");
+        assert_eq!(world.secret_count(), 1);
+        if key.starts_with("env") {
+            assert_eq!(ci.variable(&json!({"app": "shop"}), "SMTP_PASSWORD").await["password"], PASSWORD);
+        }
+    }
+}

@@ -189,8 +189,8 @@ fn a_secret_from_a_dependency_does_not_count_as_named_by_the_app() {
     let mut world = world();
     deploy(&mut world, "default", DB).unwrap();
     let shop = deploy(&mut world, "default", "app = \"shop\"\ndepends_on = [\"db\"]").unwrap().spec;
-    assert_eq!(world.state.newly_named_secret(&key("shop"), &shop), None);
-    assert_eq!(world.state.newly_named_secret(&key("db"), &parse("default", DB).1), None);
+    assert_eq!(world.state.newly_named_secrets(&key("shop"), &shop), []);
+    assert_eq!(world.state.newly_named_secrets(&key("db"), &parse("default", DB).1), []);
 
     for keys in [
         "[env]\nA = { secret = \"db-password\" }",
@@ -199,6 +199,6 @@ fn a_secret_from_a_dependency_does_not_count_as_named_by_the_app() {
         "[[job]]\nname = \"j\"\ncommand = \"env\"\nenv = { A = { secret = \"db-password\" } }",
     ] {
         let (app, spec) = parse("default", &format!("app = \"shop\"\n{keys}"));
-        assert_eq!(world.state.newly_named_secret(&app, &spec), Some(password("default").name), "{keys}");
+        assert_eq!(world.state.newly_named_secrets(&app, &spec), [password("default").name], "{keys}");
     }
 }

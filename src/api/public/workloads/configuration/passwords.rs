@@ -4,10 +4,10 @@ use crate::public::edits::secret::SecretValues;
 use crate::transaction::Transaction;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::AppSpec;
 use nodectl_model::app::config::{ConfigKey, Origin, Owner, check_variable, is_secret_description};
 use nodectl_model::app::passwords::password_in;
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue, VALUE_BYTES_MAX};
+use nodectl_model::app::{AppSpec, ProcessSpec, Release};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, Digest, SecretName};
@@ -83,15 +83,28 @@ impl FlagPasswords {
             }
         }
     }
+}
 
-    /// The spec that the caller needs the rights for. It has supplied these values itself.
-    pub fn omitted_from(&self, spec: &AppSpec) -> AppSpec {
-        let mut spec = spec.clone();
-        spec.secrets.retain(|variable, _| !self.secrets.contains_key(variable));
-        if let Some(config) = &mut spec.config {
-            config.manifest_secrets.retain(|variable, _| !self.secrets.contains_key(variable));
-        }
-        spec
+/// An `env` table of a manifest, before an edit.
+#[derive(Default)]
+struct Variables {
+    plain: BTreeMap<String, String>,
+    secrets: BTreeMap<String, SecretName>,
+}
+
+impl Variables {
+    fn of(process: Option<&ProcessSpec>) -> Self {
+        let Some(process) = process else { return Self::default() };
+        let secrets =
+            process.secrets.iter().map(|(variable, secret)| (variable.clone(), secret.name.clone()));
+        Self { plain: process.env.clone(), secrets: secrets.collect() }
+    }
+
+    /// The passwords that `edited` adds or changes. Those of the manifest's own file stay as they are.
+    fn new_passwords(&self, state: &ClusterState, edited: &BTreeMap<String, String>) -> SecretValues {
+        let changed = edited.iter().filter(|(name, value)| self.plain.get(*name) != Some(*value));
+        let passwords = changed.filter(|(name, value)| needs_encryption(state, name, value));
+        passwords.map(|(name, value)| (name.clone(), SecretValue::new(value.clone().into_bytes()))).collect()
     }
 }
 
@@ -139,30 +152,80 @@ impl Api {
             self.add_passwords(&mut transaction, &ConfigKey::of_app(app), &passwords)?;
         } else {
             for (variable, value) in passwords {
-                // A new value gets a new secret, so that a deploy that fails leaves the app's own value as it is.
-                let id = self
-                    .secret_with_value(state, app, &variable, &value)
-                    .unwrap_or_else(|| state.new_readable_secret(&ConfigKey::of_app(app), &variable));
-                self.add_secret(&mut transaction, &id, &value)?;
-                secrets.insert(variable, id.name);
+                let present = state.app(app).and_then(|app| state.base_release(app));
+                let present = present.and_then(|release| release.spec.manifest_secrets().remove(&variable));
+                let name = self.add_manifest_password(&mut transaction, app, &variable, &value, present)?;
+                secrets.insert(variable, name);
             }
         }
         Ok(FlagPasswords { transaction, secrets })
     }
 
-    /// The readable secret that the app's manifest has for the variable, if that has `value`.
-    fn secret_with_value(
+    /// Replaces the passwords that an edit of `base` has put into any `env` table of `spec` by secrets.
+    pub(crate) fn take_edited_passwords(
         &self,
-        state: &ClusterState,
+        transaction: &mut Transaction,
+        base: &Release,
+        spec: &mut AppSpec,
+    ) -> Result<(), Fault> {
+        let is_preview = crate::public::forge::confinement(transaction.state(), &base.app)?.is_some();
+        // A job repeats the variables of its process, and must keep doing so.
+        let mut added: Vec<(String, SecretValue, SecretName)> = Vec::new();
+        let mut take = |before: Variables,
+                        env: &mut BTreeMap<String, String>,
+                        secrets: &mut BTreeMap<String, SecretRef>| {
+            for (variable, value) in before.new_passwords(transaction.state(), env) {
+                if is_preview {
+                    return Err(Fault::Invalid(format!(
+                        "a preview's manifest can have no password: run `nodectl config set {variable}=VALUE -a {}`",
+                        base.app
+                    )));
+                }
+                let same = added.iter().find(|(other, known, _)| *other == variable && *known == value);
+                let present = same.map(|(.., name)| name).or(before.secrets.get(&variable)).cloned();
+                let name = self.add_manifest_password(transaction, &base.app, &variable, &value, present)?;
+                env.remove(&variable);
+                secrets.insert(variable.clone(), SecretRef::newest(name.clone()));
+                added.push((variable, value, name));
+            }
+            Ok(())
+        };
+
+        let before =
+            Variables { plain: base.spec.manifest_env().clone(), secrets: base.spec.manifest_secrets() };
+        take(before, &mut spec.env, &mut spec.secrets)?;
+        for (name, process) in &mut spec.processes {
+            take(Variables::of(base.spec.processes.get(name)), &mut process.env, &mut process.secrets)?;
+        }
+        for job in &mut spec.jobs {
+            let before = base.spec.jobs.iter().find(|it| it.name == job.name).map(|it| &it.process);
+            take(Variables::of(before), &mut job.process.env, &mut job.process.secrets)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the secret for a password in a manifest: the `present` one if it is readable and has `value`. A new value
+    /// gets a new secret, so that a deploy that fails leaves the app's own value as it is.
+    fn add_manifest_password(
+        &self,
+        transaction: &mut Transaction,
         app: &AppKey,
         variable: &str,
         value: &SecretValue,
-    ) -> Option<SecretId> {
-        let release = state.base_release(state.app(app)?)?;
-        let name = release.spec.manifest_secrets().remove(variable).filter(SecretName::is_readable)?;
-        let id = SecretId { tenant: app.tenant.clone(), name };
-        let stored = self.vault.as_ref()?.open(state, &id, state.secret(&id)?.newest());
-        stored.is_ok_and(|stored| stored == *value).then_some(id)
+        present: Option<SecretName>,
+    ) -> Result<SecretName, Fault> {
+        let state = transaction.state();
+        if let Some(name) = present.filter(SecretName::is_readable) {
+            let id = SecretId { tenant: app.tenant.clone(), name };
+            let newest = state.secret(&id).map_or(0, |secret| secret.newest());
+            if self.vault()?.open(state, &id, newest).is_ok_and(|stored| stored == *value) {
+                return Ok(id.name);
+            }
+        }
+
+        let id = state.new_readable_secret(&ConfigKey::of_app(app), variable);
+        self.add_secret(transaction, &id, value)?;
+        Ok(id.name)
     }
 
     /// Returns the variables that change.

@@ -297,7 +297,7 @@ impl Api {
         use_stored_files(&mut resolved.spec, &request.stored_files)?;
         match preview {
             Some(preview) => resolved.notes.extend(preview.apply(&mut resolved.spec)),
-            None => super::privileges::check(&state, &app, &passwords.omitted_from(&resolved.spec))?,
+            None => super::privileges::check(&state, &app, &resolved.spec)?,
         }
         if from != SpecFrom::Edit {
             let check = self.check_site_files(&state, &app, (&record.digest, &image), &resolved.spec.routes);

@@ -24,7 +24,9 @@ pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Resul
     // Secrets and config sets belong to the tenant, and naming one in a manifest reveals its value.
     let used = current_spec(state, key).map(AppSpec::config_sets).unwrap_or_default();
     let set = spec.config_sets().iter().find(|set| !used.contains(set)).cloned().map(Missing::Set);
-    match set.or_else(|| state.newly_named_secret(key, spec).map(Missing::Secret)) {
+    let secret =
+        state.newly_named_secrets(key, spec).into_iter().find(|name| !is_own_password(state, key, name));
+    match set.or(secret.map(Missing::Secret)) {
         Some(added) => Err(Fault::Denied(format!(
             "a token that is limited to app {key} cannot add the {added} to it: deploy this \
              manifest once as a deployer of the tenant"
@@ -54,6 +56,13 @@ pub(crate) fn check_confinement(state: &ClusterState, key: &AppKey, spec: &AppSp
     check_project(current_spec(state, key), key, spec)?;
     check_dependencies(state, key, spec)?;
     check_withdrawn(state, key, spec)
+}
+
+/// Whether the caller has supplied the value itself, as with `--env` or `app set`.
+fn is_own_password(state: &ClusterState, key: &AppKey, name: &SecretName) -> bool {
+    let id = SecretId { tenant: key.tenant.clone(), name: name.clone() };
+    let Some((call, secret)) = auth::current().zip(state.secret(&id)) else { return false };
+    name.is_readable() && secret.versions.values().all(|version| version.by == call.name)
 }
 
 fn may_deploy(key: &AppKey) -> bool {
