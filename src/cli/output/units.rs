@@ -1,6 +1,7 @@
 //! Formats ages, RFC 3339 timestamps, durations and sizes, and parses durations.
 
 use jiff::Timestamp;
+use nodectl_model::syntax::quantity;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Milliseconds since 1970, by this machine's clock: only for ages.
@@ -64,27 +65,10 @@ pub fn read_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| format!("invalid duration {text:?}: use a value such as 90s, 5m, 24h or 7d"))
 }
 
-/// Reads `90s`, `1h30m`, `1.5h` and `2 days`, to the millisecond.
+/// Reads a duration, rounded to the millisecond.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut total) = (text.trim(), None::<f64>);
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
-        let seconds = match unit.trim() {
-            "ms" => 0.001,
-            "s" | "sec" | "secs" | "second" | "seconds" => 1.0,
-            "m" | "min" | "mins" | "minute" | "minutes" => 60.0,
-            "h" | "hr" | "hrs" | "hour" | "hours" => 3600.0,
-            "d" | "day" | "days" => 86_400.0,
-            "w" | "week" | "weeks" => 7.0 * 86_400.0,
-            "mo" | "month" | "months" => 30.0 * 86_400.0,
-            "y" | "year" | "years" => 365.0 * 86_400.0,
-            _ => return None,
-        };
-        (rest, total) = (after, Some(total.unwrap_or(0.0) + number.parse::<f64>().ok()? * seconds));
-    }
-    Duration::try_from_secs_f64((total? * 1000.0).round() / 1000.0).ok()
+    let nanoseconds = quantity::read_duration(text)?.as_nanos();
+    u64::try_from((nanoseconds + 500_000) / 1_000_000).ok().map(Duration::from_millis)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use super::job::schedule::Schedule;
 use crate::syntax::quantity::Span;
+use crate::syntax::quantity::read_duration;
 use jiff::tz::TimeZone;
 use std::time::Duration;
 
@@ -94,32 +95,9 @@ pub fn parse_retention(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Reads `36h`, `30 days`, `1h30m` or `1 year`. A month has 30 days, and a year 365.
+/// A duration of whole seconds, in any case.
 pub fn parse_period(text: &str) -> Option<Duration> {
-    let text = text.to_ascii_lowercase();
-    let (mut rest, mut seconds) = (text.trim(), None);
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        let after = after.trim_start();
-        let (unit, after) =
-            after.split_at(after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len()));
-
-        let size = match unit {
-            "s" | "sec" | "secs" | "second" | "seconds" => 1,
-            "m" | "min" | "mins" | "minute" | "minutes" => 60,
-            "h" | "hr" | "hrs" | "hour" | "hours" => 3600,
-            "d" | "day" | "days" => DAY_SECONDS,
-            "w" | "week" | "weeks" => 7 * DAY_SECONDS,
-            "mo" | "month" | "months" => 30 * DAY_SECONDS,
-            "y" | "year" | "years" => 365 * DAY_SECONDS,
-            _ => return None,
-        };
-        let part = number.parse::<u64>().ok()?.checked_mul(size)?;
-        seconds = Some(part.checked_add(seconds.unwrap_or(0))?);
-        rest = after.trim_start();
-    }
-
-    seconds.map(Duration::from_secs)
+    read_duration(&text.to_ascii_lowercase()).filter(|period| period.subsec_nanos() == 0)
 }
 
 /// `30d`, or `36h` if it is no whole number of days.
@@ -163,10 +141,12 @@ mod tests {
 
     #[test]
     fn retention_takes_days_weeks_and_years_within_limits() {
-        for (text, shown) in [("30d", "30d"), ("2 Weeks", "14d"), ("1y", "365d"), ("1d12h", "36h")] {
+        for (text, shown) in
+            [("30d", "30d"), ("2 Weeks", "14d"), ("1y", "365d"), ("1d12h", "36h"), ("1.5d", "36h")]
+        {
             assert_eq!(parse_retention(text).map(format_period).as_deref(), Ok(shown), "{text}");
         }
-        for text in ["", "30", "d", "-1d", "0d", "5m", "11y", "99999999999999999999d", "1.5d", "３d"] {
+        for text in ["", "30", "d", "-1d", "0d", "5m", "11y", "99999999999999999999d", "1.5", "３d"] {
             assert!(parse_retention(text).is_err(), "{text}");
         }
     }

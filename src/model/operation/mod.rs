@@ -39,6 +39,7 @@ pub use suspension::Place;
 pub use volume_move::{MovingVolume, VolumeMove};
 pub use volume_swap::{SwapTarget, VolumeSwap};
 
+use crate::ClusterState;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::tenant::credential::Credential;
 use crate::tenant::rights::{Rights, Role};

@@ -8,6 +8,7 @@ use crate::cluster::members::Operator;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
+use crate::ids::TenantName;
 use crate::tenant::rights::{Grant, Membership, Rights};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,7 +215,6 @@ mod tests {
     use crate::cluster::features::LEVEL_8;
     use crate::cluster::members::{Token, TokenKind};
     use crate::command::{Action, Command};
-    use crate::ids::TenantName;
     use crate::sign_in::Provider;
     use crate::tenant::change::TenantChange;
     use crate::tenant::rights::Role;

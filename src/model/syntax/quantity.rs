@@ -69,25 +69,69 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
     parsed.map_err(|fault| fault.explain(SHAPE, text))
 }
 
-/// A duration of one number and one unit: `500ms`, `2s`, `5m`, `1h`.
+/// A duration of whole milliseconds, as [`read_duration`] reads it.
 ///
 /// # Errors
-/// The text is not a valid duration.
+/// The text is not such a duration.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     const SHAPE: &str = "must be a duration with its unit, such as \"500ms\", \"10s\" or \"5m\"";
 
-    let (number, unit) = split_unit(text);
-    let unit_ms: u64 = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return Err(Fault::Shape.explain(SHAPE, text)),
+    let whole = |duration: Duration| match duration.subsec_nanos() % 1_000_000 {
+        0 => Ok(duration),
+        _ => Err(Fault::Shape),
     };
-    digits(number)
-        .and_then(|n| n.checked_mul(unit_ms).ok_or(Fault::TooLarge))
-        .map(Duration::from_millis)
-        .map_err(|fault| fault.explain(SHAPE, text))
+    any_duration(text).and_then(whole).map_err(|fault| fault.explain(SHAPE, text))
+}
+
+/// Reads `500ms`, `1h30m`, `1.5h` and `2 days`, and whatever Go writes. A month has 30 days, and a year 365.
+pub fn read_duration(text: &str) -> Option<Duration> {
+    any_duration(text).ok()
+}
+
+/// jiff has Go's forms, but gives a day no length, and takes only one fraction and only descending units.
+fn any_duration(text: &str) -> Result<Duration, Fault> {
+    sum_of_parts(text).or_else(|fault| {
+        let signed = text.parse::<jiff::SignedDuration>().map_err(|_| fault)?;
+        Duration::try_from(signed).map_err(|_| fault)
+    })
+}
+
+fn sum_of_parts(text: &str) -> Result<Duration, Fault> {
+    const DAY_MS: u64 = 86_400_000;
+
+    let mut rest = text.trim().strip_prefix('+').unwrap_or(text.trim());
+    let mut total_ns = 0_u128;
+    loop {
+        let (number, after) = split_unit(rest);
+        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
+        let unit_ms = match unit.trim() {
+            "ms" => 1,
+            "s" | "sec" | "secs" | "second" | "seconds" => 1_000,
+            "m" | "min" | "mins" | "minute" | "minutes" => 60_000,
+            "h" | "hr" | "hrs" | "hour" | "hours" => 3_600_000,
+            "d" | "day" | "days" => DAY_MS,
+            "w" | "week" | "weeks" => 7 * DAY_MS,
+            "mo" | "month" | "months" => 30 * DAY_MS,
+            "y" | "year" | "years" => 365 * DAY_MS,
+            _ => return Err(Fault::Shape),
+        };
+
+        // Digits past the 18th of a fraction are below a nanosecond.
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let fraction = &fraction[..fraction.len().min(18)];
+        if whole.is_empty() && fraction.is_empty() {
+            return Err(Fault::Shape);
+        }
+        let value = |text: &str| if text.is_empty() { Ok(0) } else { digits(text).map(u128::from) };
+        let unit_ns = u128::from(unit_ms) * 1_000_000;
+        total_ns += value(whole)? * unit_ns + value(fraction)? * unit_ns / 10_u128.pow(fraction.len() as u32);
+
+        let total_ms = u64::try_from(total_ns / 1_000_000).map_err(|_| Fault::TooLarge)?;
+        if after.is_empty() {
+            return Ok(Duration::from_millis(total_ms) + Duration::from_nanos((total_ns % 1_000_000) as u64));
+        }
+        rest = after;
+    }
 }
 
 /// A percentage of the desired count, `25%`; a plain number is written without quotes.
@@ -145,9 +189,13 @@ fn digits(text: &str) -> Result<u64, Fault> {
 
 /// Number and unit, with at most one space between them.
 fn split_unit(text: &str) -> (&str, &str) {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let end = text.find(|c| !is_numeric(c)).unwrap_or(text.len());
     let (number, unit) = text.split_at(end);
     (number, unit.strip_prefix(' ').unwrap_or(unit))
+}
+
+fn is_numeric(c: char) -> bool {
+    c.is_ascii_digit() || c == '.'
 }
 
 #[cfg(test)]
@@ -204,12 +252,28 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_one_number_and_one_unit() {
+    fn durations_are_sums_of_numbers_with_units() {
         for (text, ms) in [("500ms", 500), ("2s", 2000), ("5m", 300_000), ("1h", 3_600_000), ("0s", 0)] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
             assert_eq!(Span(Duration::from_millis(ms)).to_string(), text);
         }
-        for text in ["", "2", "s", "1.5s", "-1s", "1m30s", "2 s s", "2d", "99999999999999999999s"] {
+        for (text, seconds) in [
+            ("1h30m", 5400),
+            ("30m 1h", 5400),
+            ("1.1h", 3960),
+            (".5h", 1800),
+            ("1.5d", 129_600),
+            ("2 weeks", 1_209_600),
+            ("1mo", 2_592_000),
+            ("1y", 31_536_000),
+            ("2000000us", 2),
+        ] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+        }
+        assert_eq!(read_duration("1.5ms"), Some(Duration::from_micros(1500)));
+        for text in
+            ["", "2", "s", ".s", "1..5s", "1.5ms", "-1s", "1m30", "2 s s", "6M", "99999999999999999999s"]
+        {
             assert!(parse_duration(text).is_err(), "{text}");
         }
 

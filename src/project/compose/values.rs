@@ -1,6 +1,7 @@
 //! Compose's commands, numbers, sizes and durations, in the manifest's forms.
 
 use super::yaml::{items, text};
+use nodectl_model::syntax::quantity::read_duration;
 use serde_json::Value;
 
 /// Splits a command as Compose does, which never runs a shell. Also returns the operator, such as `&`,
@@ -77,7 +78,7 @@ pub fn size(bytes: u64) -> String {
 pub fn milliseconds(value: &Value) -> Result<u64, String> {
     let parsed = match text(value)? {
         "0" => Some(0),
-        other => other.parse::<jiff::SignedDuration>().ok().and_then(|span| span.as_millis().try_into().ok()),
+        other => read_duration(other).and_then(|span| span.as_millis().try_into().ok()),
     };
     parsed.ok_or_else(|| format!("{value} is not a duration such as 1m30s"))
 }

@@ -118,13 +118,7 @@ pub struct ChaosSlowArguments {
 }
 
 fn parse_delay_ms(text: &str) -> Result<u32, String> {
-    let millis = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
-        (Some(number), _) => number.trim_end().parse().ok(),
-        (None, Some(number)) => {
-            number.trim_end().parse().ok().and_then(|seconds: u32| seconds.checked_mul(1000))
-        }
-        (None, None) => None,
-    };
+    let millis = crate::output::units::parse_duration(text).and_then(|it| it.as_millis().try_into().ok());
     millis.ok_or_else(|| "expected a duration such as 50ms or 2s".into())
 }
 

@@ -4,7 +4,7 @@
 //! the computed times instead.
 
 use super::JobSpec;
-use crate::syntax::quantity::parse_duration;
+use crate::syntax::quantity::{Span, parse_duration};
 use crate::syntax::suggest::nearest;
 use croner::parser::{CronParser, FixedTimeRule};
 use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
@@ -176,6 +176,19 @@ fn matches_any_date(cron: &Cron) -> bool {
     })
 }
 
+/// A valid expression as a release stores it. An interval gets one number and one unit, which version 0.7 can read too.
+pub fn stored_expression(text: &str) -> String {
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let lower = text.to_ascii_lowercase();
+    let Some(period) = lower.trim_start_matches('@').strip_prefix("every ") else { return text };
+
+    let unit = period.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start();
+    match parse_duration(period) {
+        Ok(period) if !["ms", "s", "m", "h"].contains(&unit) => format!("@every {}", Span(period)),
+        _ => text,
+    }
+}
+
 fn parse_period(text: &str) -> Result<u64, String> {
     let period = parse_duration(text).map_err(|problem| format!("has an interval that {problem}"))?;
     if period < Duration::from_secs(1) || period > Duration::from_hours(366 * 24) || period.subsec_nanos() > 0
@@ -287,6 +300,15 @@ fn zones() -> TimeZoneDatabase {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_interval_that_older_nodes_cannot_read_is_rewritten() {
+        for kept in ["@every 60s", "Every 5 M", "30 2 * * *"] {
+            assert_eq!(stored_expression(kept), kept);
+        }
+        assert_eq!(stored_expression("every  1h30m"), "@every 90m");
+        assert_eq!(stored_expression("@every 2 days"), "@every 48h");
+    }
 
     #[test]
     fn due_times_follow_the_daylight_saving_rules_in_both_directions() {

@@ -6,6 +6,7 @@ use super::process::{self, duration};
 use super::reader::{Field, Keys, Section};
 use super::resolve::primary_process;
 use crate::app::job::schedule::find_zone;
+use crate::app::job::schedule::stored_expression;
 use crate::app::job::upstream::{JobGraph, Upstream};
 use crate::app::job::{CLEANUP, CatchUp, JobAction, JobSpec, Overlap};
 use crate::app::placement::{Extent, Placement};
@@ -203,7 +204,7 @@ fn read_schedule(section: &Section<'_>, job: &mut JobSpec) {
         Ok(None) => return field.fail(format_args!("is never due: no date matches {text:?}")),
         Err(problem) => return field.fail(problem),
     };
-    job.schedule = Some(text.split_whitespace().collect::<Vec<_>>().join(" "));
+    job.schedule = Some(stored_expression(text));
 
     if let Some(field) = section.get("jitter") {
         job.jitter = duration(&field, Duration::ZERO, DAY, "30s").unwrap_or_default();

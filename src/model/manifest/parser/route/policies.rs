@@ -123,7 +123,7 @@ fn hsts(field: &Field<'_>) -> Option<String> {
 
     let seconds = |field: &Field<'_>| match field.is_integer() {
         true => field.integer(0..=u64::from(u32::MAX), DEFAULT_HSTS_SECONDS),
-        false => field.quantity("a duration", "\"180d\"", parse_days).map(|age| age.as_secs()),
+        false => field.quantity("a duration", "\"180d\"", parse_duration).map(|age| age.as_secs()),
     };
     if !field.is_table() {
         return Some(format!("max-age={}", seconds(field)?));
@@ -142,14 +142,8 @@ fn hsts(field: &Field<'_>) -> Option<String> {
     Some(format!("max-age={max_age}{subdomains}{preload}"))
 }
 
-/// A duration that may also be given in days.
-fn parse_days(text: &str) -> Result<Duration, String> {
-    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
-    days.map_or_else(|| parse_duration(text), |days| Ok(DAY * days))
-}
-
 fn timeout_ms(field: &Field<'_>) -> Option<u64> {
-    let timeout = field.quantity("a duration", "\"30s\"", parse_days)?;
+    let timeout = field.quantity("a duration", "\"30s\"", parse_duration)?;
     if timeout.is_zero() || timeout > DAY {
         field.fail("must be from 1ms to 24h");
     }
@@ -180,7 +174,7 @@ fn parse_rate(text: &str) -> Option<(u32, Duration)> {
     // nginx spells it `10r/s`.
     let requests = requests.trim().trim_end_matches('r').parse().ok()?;
 
-    let period = parse_days(match period.trim() {
+    let period = parse_duration(match period.trim() {
         "s" | "sec" | "second" => "1s",
         "m" | "min" | "minute" => "1m",
         "h" | "hour" => "1h",

@@ -2,6 +2,7 @@
 
 use crate::app::ProcessSpec;
 use crate::app::job::schedule::find_zone;
+use crate::app::job::schedule::stored_expression;
 use crate::app::schedule::{Days, MINUTES_PER_DAY, Period, Times, Window};
 use crate::ids::ProcessName;
 use crate::manifest::parser::process::COUNT_MAX;
@@ -162,7 +163,9 @@ fn read_boundary(field: &Field<'_>) -> Option<Boundary> {
         return None;
     }
     match field.cache().schedule_interval(text) {
-        Ok(Some(interval)) if interval <= INTERVAL_MAX => return Some(Boundary::Cron(fields.join(" "))),
+        Ok(Some(interval)) if interval <= INTERVAL_MAX => {
+            return Some(Boundary::Cron(stored_expression(text)));
+        }
         Ok(_) => field.fail(format_args!("must occur at least once a year; {text:?} does not")),
         Err(problem) => field.fail(problem),
     }

@@ -203,8 +203,8 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
             "4: \"group_by\" in [process.web] cannot be combined with \"per_zone\": remove one of the two",
         ),
         (
-            "[process.web]\nreschedule = \"2d\"",
-            "3: \"reschedule\" in [process.web] must be a duration with its unit, such as \"500ms\", \"10s\" or \"5m\"; it is \"2d\"",
+            "[process.web]\nreschedule = \"2x\"",
+            "3: \"reschedule\" in [process.web] must be a duration with its unit, such as \"500ms\", \"10s\" or \"5m\"; it is \"2x\"",
         ),
         (
             "[process.web]\nvolumes = [{ path = \"/data\" }]",
