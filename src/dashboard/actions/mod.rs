@@ -15,6 +15,7 @@ mod apps;
 mod backup_store;
 mod builds;
 mod connection;
+mod controls;
 mod databases;
 mod dependencies;
 mod deploy;
@@ -52,13 +53,14 @@ use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
 
-const TABLES: [&[Action]; 18] = [
+const TABLES: [&[Action]; 19] = [
     access::ACTIONS,
     alerts::ACTIONS,
     apps::ACTIONS,
     backup_store::ACTIONS,
     builds::ACTIONS,
     connection::ACTIONS,
+    controls::ACTIONS,
     databases::ACTIONS,
     dependencies::ACTIONS,
     deploy::ACTIONS,

@@ -102,6 +102,20 @@ pub(super) fn list(
     Ok(reply)
 }
 
+/// Describes the change of one list, for a dry run.
+pub(super) fn effect(before: &ClusterState, after: &ClusterState, app: Option<&AppKey>) -> Option<String> {
+    let old = before.blocks(app);
+    let new = after.blocks(app);
+    let is_added = |network: &Network| old.get(network) != new.get(network);
+    let added: Vec<Network> = new.keys().copied().filter(is_added).collect();
+    let removed: Vec<Network> = old.keys().copied().filter(|network| !new.contains_key(network)).collect();
+
+    // An addition also drops expired entries.
+    let (verb, networks) = if added.is_empty() { ("Unblocks", removed) } else { ("Blocks", added) };
+    (!networks.is_empty())
+        .then(|| format!("{verb} {} for {}.", describe_networks(&networks), describe_owner(app)))
+}
+
 pub(super) fn trusted_proxies(state: &ClusterState) -> Vec<Network> {
     let texts = IngressOption::TrustedProxies.get(state).into_iter().flat_map(|list| list.split(','));
     // The option was validated when it was set.

@@ -7,6 +7,7 @@ use crate::public::workloads::rollout::deploy::check_not_leaving;
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::controls::{AppMaintenance, maintenance_key};
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
@@ -79,6 +80,15 @@ pub(crate) fn describe(state: &ClusterState, app: &App) -> Vec<String> {
         )
     });
     own.into_iter().chain(describe_routes(state, app)).collect()
+}
+
+/// Describes the change of an app's maintenance mode, for a dry run.
+pub(super) fn effect(before: &ClusterState, after: &ClusterState, app: &AppKey) -> Option<String> {
+    let new = after.maintenance_of(app);
+    (before.maintenance_of(app) != new).then(|| match &new {
+        Some(maintenance) => format!("Turns on maintenance mode of {app}: {}.", describe_effect(maintenance)),
+        None => format!("Ends maintenance mode of {app}."),
+    })
 }
 
 fn describe_effect(maintenance: &AppMaintenance) -> String {

@@ -124,6 +124,21 @@ impl Api {
     }
 }
 
+/// The sentences of a dry run. Its caller has made the change, and so may see it.
+pub(crate) fn effects(before: &ClusterState, after: &ClusterState) -> Vec<String> {
+    let mut effects = Vec::new();
+    if before.setting_version(controls::VERSION_KEY) == after.setting_version(controls::VERSION_KEY) {
+        return effects;
+    }
+
+    effects.extend(blocks::effect(before, after, None));
+    for app in after.apps.keys() {
+        effects.extend(blocks::effect(before, after, Some(app)));
+        effects.extend(maintenance::effect(before, after, app));
+    }
+    effects
+}
+
 fn parse_networks(texts: &[String]) -> Result<Vec<Network>, Fault> {
     let networks: Result<Vec<Network>, InvalidNetwork> = texts.iter().map(|text| text.parse()).collect();
     networks.map_err(|error| Fault::Invalid(error.to_string()))

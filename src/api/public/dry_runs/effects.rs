@@ -60,6 +60,7 @@ impl States {
         dry_run.effects.extend(settled.of_variables());
         dry_run.effects.extend(settled.of_volumes());
         dry_run.effects.extend(immediate.of_nodes());
+        dry_run.effects.extend(crate::public::controls::effects(&immediate.before, &immediate.after));
         dry_run.effects.extend(immediate.of_access());
         dry_run
     }
@@ -158,11 +159,18 @@ impl Change {
     }
 
     fn of_instances(&self, key: &AppKey) -> Vec<String> {
+        // A release that changes only routes takes over the instances of the serving one.
+        let serving = self.before.app(key).and_then(|app| self.before.release(key, app.serving?));
+        let original = |number: ReleaseNumber| match serving.zip(self.after.release(key, number)) {
+            Some((old, new)) if self.before.is_route_change(old, &new.image, &new.spec) => old.number,
+            _ => number,
+        };
+
         let mut processes = BTreeMap::<&ProcessName, [BTreeSet<Placement>; 2]>::new();
         for (side, state) in [&self.before, &self.after].into_iter().enumerate() {
             for it in state.instances_of(key).filter(|it| it.desired == Desired::Run) {
                 let placements = &mut processes.entry(&it.process).or_default()[side];
-                placements.insert((it.slot, it.release, it.generation, it.node));
+                placements.insert((it.slot, original(it.release), it.generation, it.node));
             }
         }
 
