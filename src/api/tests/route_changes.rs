@@ -143,3 +143,12 @@ async fn the_manifest_of_a_stuck_deployment_with_other_routes_joins_it() {
     assert_eq!(joined.deployment, stuck.deployment);
     assert!(is_closed(&world));
 }
+
+#[tokio::test]
+async fn a_dry_run_names_no_replaced_instance() {
+    let world = shop().await;
+    let set = vec!["route.a.test.compress=true".to_owned()];
+    let request = v1::EditRequest { app: "shop".into(), set, ..Default::default() };
+    let dry_run = super::dry_runs::dry_run(&world, nodectl_proto::rpc::edits::SET, request).await.unwrap();
+    assert_eq!(dry_run.effects, ["v2 of shop replaces v1."]);
+}

@@ -155,9 +155,7 @@ impl Api {
                 reply.notes.extend(self.prefetch_for_rollout(&state, key, &image, &spec).await?);
             }
             match self.propose_with_baselines(transaction.into_action(action.clone())).await {
-                Ok(_) if is_amendment => {
-                    What::Skipped("has the new routes, and nothing was restarted".into())
-                }
+                Ok(_) if is_amendment => What::Skipped("has the new routes, which needed no rollout".into()),
                 Ok(Reply::Deployed { release, .. }) if is_stopped => What::Skipped(format!(
                     "{}: it runs v{release} after `nodectl app start {key}`",
                     Reason::AppStopped

@@ -122,6 +122,10 @@ impl Api {
             Box::pin(self.add_quotes(&state, cases, Instant::now() + SEARCH_TIME_MAX)).await?;
             incidents.reverse();
         }
+        if let Some(app) = only.filter(|_| !request.brief && request.until_ms.is_none()) {
+            reply.maintenance = crate::public::controls::maintenance::describe(&state, app);
+            reply.clients = Box::pin(self.explain_clients(&state, &request.tenant, &request.app)).await;
+        }
         reply.incidents = incidents.into_iter().map(|(incident, _)| incident).collect();
         Ok(reply)
     }

@@ -53,6 +53,7 @@ fn print(out: &Out, app: &str, reply: &IncidentsReply) -> anyhow::Result<()> {
         "{subject}{incidents} from {range} (requests: {}, 5xx: {})",
         reply.requests, reply.errors
     ))?;
+    reply.maintenance.iter().try_for_each(|line| out.prose(plain(line), 2))?;
     if reply.omitted > 0 {
         out.line(format!(
             "these are the {} worst or newest; for the others, choose a shorter range",
@@ -66,6 +67,10 @@ fn print(out: &Out, app: &str, reply: &IncidentsReply) -> anyhow::Result<()> {
     for incident in &reply.incidents {
         print_incident(out, incident, app.is_empty())?;
     }
+    if !reply.incidents.is_empty() && !reply.clients.is_empty() {
+        out.line("")?;
+    }
+    reply.clients.iter().try_for_each(|line| out.prose(plain(line), 2))?;
     let last = reply.incidents.iter().rfind(|incident| !app.is_empty() && !incident.paths.is_empty());
     if let Some(period) = last.and_then(|incident| incident.period) {
         let since = units::rfc3339(period.from_ms);
@@ -177,6 +182,8 @@ fn to_json(app: &str, reply: &IncidentsReply) -> Value {
         "errors": reply.errors,
         "incidents": reply.incidents.iter().map(incident_to_json).collect::<Value>(),
         "omitted": reply.omitted,
+        "maintenance": reply.maintenance,
+        "clients": reply.clients,
         "unmeasured": reply.unmeasured.iter().copied().map(period_to_json).collect::<Value>(),
     })
 }
