@@ -3,6 +3,7 @@
 //! A regular file's size is checked first. Pipes and devices have none, so reading stops at the limit.
 
 use nodectl_model::manifest::TEXT_BYTES_MAX;
+use nodectl_model::syntax::text;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
@@ -11,18 +12,19 @@ use std::path::Path;
 pub const CREDENTIAL_BYTES_MAX: usize = 64 << 10;
 
 /// # Errors
-/// `FileTooLarge` above the limit of a manifest, and `InvalidData` if it is not UTF-8.
+/// `FileTooLarge` above the limit of a manifest, and `InvalidData` for a value that is not text.
 pub fn read_manifest(path: &Path) -> io::Result<String> {
-    into_text(read(path, TEXT_BYTES_MAX)?)
+    let manifest = text::decode(&read(path, TEXT_BYTES_MAX)?);
+    text::check_values(&manifest, |text| Some(text.parse::<toml::Table>().map_err(|_| text.to_owned())))
+        .map_err(invalid_data)?;
+    Ok(manifest)
 }
 
 /// Reads a file, or standard input for `-`.
 pub fn read_text(path: &Path, bytes_max: usize) -> io::Result<String> {
-    into_text(if path == Path::new("-") {
-        read_stream(io::stdin(), bytes_max)?
-    } else {
-        read(path, bytes_max)?
-    })
+    let bytes =
+        if path == Path::new("-") { read_stream(io::stdin(), bytes_max)? } else { read(path, bytes_max)? };
+    text::decode_strictly(&bytes).map_err(invalid_data)
 }
 
 /// # Errors
@@ -42,7 +44,7 @@ pub fn read(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
 pub fn read_start(path: &Path, bytes: usize) -> io::Result<String> {
     let mut start = Vec::new();
     File::open(path)?.take(bytes as u64).read_to_end(&mut start)?;
-    Ok(String::from_utf8_lossy(&start).into_owned())
+    Ok(text::decode(&start))
 }
 
 fn read_stream(stream: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
@@ -55,8 +57,8 @@ fn read_stream(stream: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn into_text(bytes: Vec<u8>) -> io::Result<String> {
-    String::from_utf8(bytes).map_err(|_| io::Error::new(ErrorKind::InvalidData, "it is not UTF-8 text"))
+fn invalid_data(error: text::InvalidBytes) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, error)
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub fn is_dockerfile(path: &str) -> bool {
 impl Dockerfile {
     pub fn parse(path: &str, text: &str) -> Self {
         let heredoc = Regex::new(r#"(?:^|\s)<<-?["']?([A-Za-z_]\w*)"#).expect("a constant pattern");
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let lines = text.lines().map(str::trim);
         let lines: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
         let joined = lines.join("\n").replace("\\\n", " ").replace(" `\n", " ");
 

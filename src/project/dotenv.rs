@@ -3,6 +3,7 @@
 //! The dotenvy crate is not used: it rejects unquoted values with spaces, and replaces `$word` in
 //! a password with nothing.
 
+use nodectl_model::syntax::text;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::Path;
@@ -15,12 +16,26 @@ const BLANKS: [char; 3] = [' ', '\t', '\u{a0}'];
 
 /// Reads a file, or standard input for `-`. A later assignment replaces an earlier one.
 pub fn read(path: &Path) -> io::Result<Variables> {
-    parse(&read_text(path)?)
+    parse(&read_checked(path)?)
         .map_err(|(line, problem)| io::Error::other(format!("{}:{line}: {problem}", path.display())))
 }
 
-/// Reads UTF-8, or the UTF-16 that PowerShell writes, and normalises line ends.
+/// As [`read_text`], but the comments of a `.env` file may have any bytes.
+pub fn read_checked(path: &Path) -> io::Result<String> {
+    let text = read_any(path)?;
+    // A file of another format must be text throughout.
+    let values = |text: &str| Some(parse(text).map_err(|_| text.to_owned()));
+    text::check_values(&text, values).map_err(|error| unreadable(path, error))?;
+    Ok(text)
+}
+
+/// Reads a file that must be text throughout, and normalises line ends.
 pub fn read_text(path: &Path) -> io::Result<String> {
+    text::decode_strictly(read_any(path)?.as_bytes()).map_err(|error| unreadable(path, error))
+}
+
+/// As [`read_text`], but leaves bytes that are not text to [`text::check_values`].
+fn read_any(path: &Path) -> io::Result<String> {
     let read = || {
         let input: Box<dyn Read> =
             if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
@@ -28,22 +43,18 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         if input.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? > BYTES_MAX {
             return Err(io::Error::other("it is larger than 1 MiB"));
         }
-        decode(&bytes).ok_or_else(|| io::Error::other("it is not UTF-8 text"))
+        Ok(decode(&bytes))
     };
 
-    read().map_err(|error| io::Error::other(format!("could not read {}: {error}", path.display())))
+    read().map_err(|error| unreadable(path, error))
 }
 
-fn decode(bytes: &[u8]) -> Option<String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>()).ok()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes)?,
-        _ => String::from_utf8(bytes.to_vec()).ok()?,
-    };
-    Some(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
+fn unreadable(path: &Path, error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("could not read {}: {error}", path.display()))
+}
+
+fn decode(bytes: &[u8]) -> String {
+    text::decode(bytes).replace("\r\n", "\n").replace('\r', "\n")
 }
 
 /// An error is a line number and a message. It never quotes a value, which may be a password.
@@ -197,9 +208,21 @@ mod tests {
             ("A=1\nA=${A}${B:-2}", "12"),
             ("\u{feff}A=é\r\n", "é"),
         ] {
-            assert_eq!(parse(&decode(text.as_bytes()).unwrap()).unwrap()["A"], value, "{text}");
+            assert_eq!(parse(&decode(text.as_bytes())).unwrap()["A"], value, "{text}");
         }
-        assert_eq!(decode(b"\xff\xfeA\0=\0x\0").unwrap(), "A=x");
+        assert_eq!(decode(b"\xff\xfeA\0=\0x\0"), "A=x");
+    }
+
+    #[test]
+    fn bytes_that_are_not_utf8_pass_only_in_a_comment() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"# caf\xe9\nA=1 # \xe9").unwrap();
+        assert_eq!(read(file.path()).unwrap()["A"], "1");
+
+        for bytes in [&b"# caf\xe9\nA=caf\xe9"[..], b"{\n\"A\": \"caf\xe9\"}"] {
+            std::fs::write(&file, bytes).unwrap();
+            assert!(read_checked(file.path()).unwrap_err().to_string().contains("line 2 has bytes"));
+        }
     }
 
     #[test]

@@ -174,7 +174,7 @@ impl GitIgnore {
 
         let mut builder = GitignoreBuilder::new(base);
         builder.case_insensitive(self.ignores_case).map_err(io::Error::other)?;
-        for line in read_text(file)?.trim_start_matches('\u{feff}').lines().map(escape_braces) {
+        for line in read_text(file)?.lines().map(escape_braces) {
             if !self.waived.contains(line.trim_end()) {
                 // In Git, an invalid pattern matches nothing.
                 let _ = builder.add_line(None, &line);

@@ -38,7 +38,7 @@ impl Ignore {
 
     fn parse_with(text: &str, anchor: fn(&str) -> String) -> Result<Self, String> {
         let mut rules = Vec::new();
-        for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+        for (index, line) in text.lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
@@ -119,7 +119,7 @@ mod tests {
             ("*.md", "docs/a.md", false),
             ("**/*.md", "a.md", true),
             ("**.md", "docs/a.md", true),
-            ("\u{feff}/target/ \r\n", "target/debug/x", true),
+            ("/target/ \r\n", "target/debug/x", true),
             ("./a/../b", "b", true),
             ("*\n!src", "src/main.rs", false),
             ("!src\n*", "src/main.rs", true),

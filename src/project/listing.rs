@@ -102,7 +102,7 @@ impl<'a> Listing<'a> {
 
     /// Null for a file that is not JSON, which its package manager reports.
     pub fn json(&self, path: &str) -> serde_json::Value {
-        serde_json::from_str(self.read(path).trim_start_matches('\u{feff}')).unwrap_or_default()
+        serde_json::from_str(&self.read(path)).unwrap_or_default()
     }
 
     /// The `package.json` in `directory`, which is empty or ends with a slash.

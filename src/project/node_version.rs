@@ -10,7 +10,7 @@ const LTS_NAMES: [&str; 11] = [
 
 /// Converts the text of such a file to a range for `engines.node`. `None` unless it names a release line or version.
 pub fn range(text: &str) -> Option<String> {
-    let lines = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split('#').next());
+    let lines = text.lines().filter_map(|line| line.split('#').next());
     let version = lines.map(str::trim).find(|line| !line.is_empty())?.to_lowercase();
     if let Some(name) = version.strip_prefix("lts/") {
         let index = LTS_NAMES.iter().position(|known| *known == name)?;

@@ -71,7 +71,7 @@ pub struct Package {
 impl Package {
     /// Text that is not JSON has no scripts; the package manager reports the error.
     pub fn parse(text: &str, has_server_js: bool) -> Self {
-        let document: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
+        let document: Value = serde_json::from_str(text).unwrap_or_default();
         Self {
             scripts: document["scripts"].clone(),
             dependencies: document["dependencies"].clone(),
@@ -263,7 +263,6 @@ pub fn is_node_command(command: &str) -> bool {
 ///
 /// Edits the text, because the order of keys in `exports` and `imports` has a meaning.
 pub fn with_entry(text: &str, object: &str, key: &str, value: &str) -> Option<String> {
-    let text = text.trim_start_matches('\u{feff}');
     let document: Value = serde_json::from_str(text).ok()?;
     let mut entry = format!("{}: {}", Value::from(key), Value::from(value));
     let starts: Vec<usize> = match document.get(object) {
@@ -357,7 +356,7 @@ mod tests {
         }
 
         assert!(Package::parse("{}", true).has_server());
-        assert!(Package::parse("\u{feff}{\"scripts\": {\"build\": \"x\"}}", false).has_build());
+        assert!(Package::parse("{\"scripts\": {\"build\": \"x\"}}", false).has_build());
         assert!(!Package::parse("[", false).has_build());
     }
 }

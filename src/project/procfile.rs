@@ -1,6 +1,7 @@
 //! Reads a Procfile, and the shell text of its commands.
 
 use nodectl_model::ids::ProcessName;
+use nodectl_model::syntax::text::{INVALID, InvalidBytes};
 use std::collections::BTreeMap;
 
 /// Shell text by process name.
@@ -21,9 +22,12 @@ pub struct InvalidLine {
 pub fn parse(text: &str) -> Result<Lines, InvalidLine> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let mut processes = BTreeMap::new();
-    for (line, number) in text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..) {
+    for (line, number) in text.lines().map(str::trim).zip(1..) {
         if line.is_empty() || line.starts_with('#') || line == "---" {
             continue;
+        }
+        if line.contains(INVALID) {
+            return Err(InvalidLine { number, problem: format!("it {}", InvalidBytes::PROBLEM) });
         }
         let Some((name, command)) = line.split_once(':').filter(|(_, command)| !command.is_empty()) else {
             return Err(InvalidLine {
@@ -79,8 +83,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn bytes_that_are_not_utf8_pass_only_in_a_comment() {
+        let parsed = |bytes: &[u8]| parse(&nodectl_model::syntax::text::decode(bytes));
+        assert!(parsed(b"# caf\xe9\nweb: run").is_ok());
+        let error = parsed(b"# caf\xe9\nweb: run caf\xe9").unwrap_err().to_string();
+        assert_eq!(error, "Procfile:2: it has bytes that are not UTF-8 text: save the file as UTF-8");
+    }
+
+    #[test]
     fn procfile_parser_accepts_common_formatting() {
-        let parsed = parse("\u{feff}# app\r\nweb:gunicorn app:app \r\n\r\nSlow_Jobs : a && b").unwrap();
+        let parsed = parse("# app\r\nweb:gunicorn app:app \r\n\r\nSlow_Jobs : a && b").unwrap();
         assert_eq!(format!("{parsed:?}"), r#"{"slow-jobs": "a && b", "web": "gunicorn app:app"}"#);
         assert!(parse("web: a\nnpm start").unwrap_err().to_string().starts_with("Procfile:2: expected NAME"));
     }

@@ -120,8 +120,7 @@ pub(crate) fn dependencies(source: &Listing<'_>) -> BTreeSet<String> {
 
         let text = source.read(&file);
         let directory = &file[..file.rfind('/').map_or(0, |slash| slash + 1)];
-        let text = text.trim_start_matches('\u{feff}');
-        files.extend(include.captures_iter(text).map(|found| format!("{directory}{}", &found[1])));
+        files.extend(include.captures_iter(&text).map(|found| format!("{directory}{}", &found[1])));
 
         let lines: Vec<&str> = text.lines().filter_map(|line| line.split('#').next()).collect();
         let text = lines.join("\n").to_lowercase();
@@ -151,7 +150,7 @@ fn constructed_targets(source: &Listing<'_>, framework: &'static str) -> Vec<Tar
     } else {
         format!(r"{framework}\(")
     };
-    let constructed = pattern(&format!(r"(?m)^\x{{feff}}?(\w+)\s*(?:[:,][^=\n]+)?=\s*(?:\w+\.)?{call}"));
+    let constructed = pattern(&format!(r"(?m)^(\w+)\s*(?:[:,][^=\n]+)?=\s*(?:\w+\.)?{call}"));
     let from_factory =
         pattern(r"(?m)^(app|application)\s*(?::[^=\n]+)?=\s*(?:\w+\.)?(?:create|make|get)_app\w*\(");
     let factory = pattern(r"(?m)^def (create_app|make_app)\((?:\s*\w+[^=,)]*=[^,)]*,?)*\s*\)");

@@ -6,6 +6,7 @@ use super::ignore::Ignore;
 pub use super::languages::recognizes as suits_buildpack;
 use super::listing::{self, Listing};
 use super::own_output::is_own_output;
+use nodectl_model::syntax::text;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -101,7 +102,7 @@ pub fn confine(root: &Path, relative: impl AsRef<Path>) -> io::Result<PathBuf> {
     Ok(root.join(inside).components().collect())
 }
 
-/// Reads a text file as UTF-8, or as UTF-16 if it starts with that byte order mark.
+/// Reads a text file with [`text::decode`].
 pub fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)
@@ -111,20 +112,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         return Err(io::Error::other(format!("{} is larger than 1 MiB", path.display())));
     }
 
-    Ok(decode_text(&bytes))
-}
-
-/// Decodes as [`read_text`] does. Invalid sequences become U+FFFD.
-pub fn decode_text(bytes: &[u8]) -> String {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        bytes => String::from_utf8_lossy(bytes).into_owned(),
-    }
+    Ok(text::decode(&bytes))
 }
 
 impl Context {
@@ -387,13 +375,6 @@ mod tests {
 
         fs::write(root.path().join(".dockerignore"), "d").unwrap();
         assert_eq!(scan().unwrap().entries.len(), 1);
-    }
-
-    #[test]
-    fn a_byte_order_mark_selects_utf16() {
-        assert_eq!(decode_text(b"\xff\xfew\x00\xe9\x00"), "wé");
-        assert_eq!(decode_text(b"\xfe\xff\x00w\x00\xe9"), "wé");
-        assert_eq!(decode_text(b"w\xc3\xa9"), "wé");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use hickory_resolver::config::{LookupIpStrategy, NameServerConfig, ResolveHosts,
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{RData, RecordType};
 use hickory_resolver::{Resolver, ResolverBuilder};
+use nodectl_model::syntax::text::without_mark;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
@@ -150,7 +151,7 @@ fn read(path: &str) -> String {
 
 /// The address and the names of each line of hosts(5).
 fn host_entries(hosts: &str) -> impl Iterator<Item = (IpAddr, Vec<&str>)> {
-    hosts.trim_start_matches('\u{feff}').lines().filter_map(|line| {
+    without_mark(hosts).lines().filter_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
         Some((words.next()?.parse().ok()?, words.map(|name| name.trim_end_matches('.')).collect()))
     })

@@ -1,5 +1,6 @@
 //! TLS trust for outside services: the system's CAs, plus the certificates that the operator configured.
 
+use nodectl_model::syntax::text::without_mark;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -19,7 +20,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 
 /// The usable certificates in PEM text.
 pub fn parse_certificates(pem: &str) -> Vec<CertificateDer<'static>> {
-    let certificates = CertificateDer::pem_slice_iter(pem.trim_start_matches('\u{feff}').as_bytes());
+    let certificates = CertificateDer::pem_slice_iter(without_mark(pem).as_bytes());
     certificates.map_while(Result::ok).filter(|der| webpki::anchor_from_trusted_cert(der).is_ok()).collect()
 }
 

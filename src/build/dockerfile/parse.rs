@@ -3,6 +3,7 @@
 use super::expand::split_words;
 use super::lines::{self, Heredoc, Line};
 use crate::executor::{Failure, Result, fail};
+use nodectl_model::syntax::text::{InvalidBytes, check_values, without_mark};
 use parse_dockerfile::{self as syntax, HealthcheckArguments, JsonOrStringArray, UnescapedString};
 
 const FILE_BYTES_MAX: usize = 1 << 20;
@@ -87,8 +88,16 @@ pub(super) fn parse(file: &str, text: &str) -> Result<Dockerfile> {
         fail!("{file} is larger than 1 MiB");
     }
 
-    let text = text.trim_start_matches('\u{feff}');
+    let text = without_mark(text);
     let escape = lines::escape_character(text);
+    let instructions = |text: &str| {
+        let lines = lines::split(file, text, escape).ok()?;
+        Some(lines.into_iter().map(|line| (line.text, line.heredocs)).collect::<Vec<_>>())
+    };
+    if let Err(InvalidBytes { line }) = check_values(text, instructions) {
+        fail!("{file}:{line}: it {}", InvalidBytes::PROBLEM);
+    }
+
     let (mut global_args, mut stages) = (Vec::new(), Vec::<Stage>::new());
     for step in parse_steps(file, text, escape)? {
         match (&step.instruction, stages.last_mut()) {

@@ -82,7 +82,7 @@ impl Tree {
         if node.metadata.len() > TEXT_BYTES_MAX {
             fail!("{path} is larger than 4 MiB");
         }
-        Ok(nodectl_project::source::decode_text(&fs::read(node.path)?))
+        Ok(nodectl_model::syntax::text::decode(&fs::read(node.path)?))
     }
 
     /// Returns the paths that match a pattern, with links followed.

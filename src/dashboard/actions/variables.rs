@@ -2,6 +2,7 @@
 
 use super::{Action, Declared, Form, Outcome, call};
 use crate::identity::Right::{AppDeployer, Deployer};
+use nodectl_model::syntax::text::without_mark;
 use nodectl_proto::{rpc, v1};
 use std::collections::BTreeMap;
 use tonic::Status;
@@ -119,7 +120,7 @@ fn key(app: &str) -> Option<v1::ConfigKey> {
 
 /// Reads a .env file, or the object that `heroku config --json` prints.
 pub(super) fn parse(text: &str) -> Result<BTreeMap<String, String>, Status> {
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let text = without_mark(text).replace("\r\n", "\n");
     let parsed = if text.trim_start().starts_with('{') {
         // The error's own text may quote a value.
         serde_json::from_str(&text)

@@ -219,9 +219,7 @@ fn adapt_manifest(root: &Path, app: &str) -> Result<toml::Table, Error> {
         return Err(Error::Refused(format!("{MANIFEST} is {size} bytes long, and the limit is {limit}")));
     }
 
-    let text = String::from_utf8(fs::read(&file)?)
-        .map_err(|_| Error::Refused(format!("{MANIFEST} is not UTF-8")))?;
-    let mut text = text.trim_start_matches('\u{feff}').to_owned();
+    let mut text = nodectl_model::syntax::text::decode(&fs::read(&file)?);
     let head: ManifestHead =
         toml::from_str(&text).map_err(|error| Error::Refused(format!("{MANIFEST}: {error}")))?;
     let of_environments = head.environment.values().filter_map(|table| table.get("build")?.get("static"));

@@ -1,6 +1,7 @@
 //! Parses SSH public keys.
 
 use super::Error;
+use nodectl_model::syntax::text::without_mark;
 use russh::keys::{Algorithm, HashAlg, PublicKey};
 
 /// `SHA256:…`, as `ssh-keygen -l` prints it.
@@ -10,7 +11,7 @@ pub fn fingerprint(key: &PublicKey) -> String {
 
 /// Parses one key per line, as in a `.pub` file. Returns each fingerprint with the key's comment.
 pub fn parse(text: &str) -> Result<Vec<(String, String)>, Error> {
-    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']).map(str::trim);
+    let lines = without_mark(text).split(['\r', '\n']).map(str::trim);
     let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(parse_line);
     let keys = keys.collect::<Result<Vec<_>, _>>()?;
     if keys.is_empty() {

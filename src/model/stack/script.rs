@@ -1,6 +1,7 @@
 //! Provisioning scripts, as editors and browsers write them.
 
 use crate::command::Rejection;
+use crate::syntax::text::without_mark;
 
 /// The size limit of a setting.
 pub const BYTES_MAX: usize = crate::app::secret::VALUE_BYTES_MAX;
@@ -11,7 +12,7 @@ pub const BYTES_MAX: usize = crate::app::secret::VALUE_BYTES_MAX;
 /// # Errors
 /// It is too large, or not text.
 pub fn normalize(text: &str) -> Result<String, Rejection> {
-    let text = text.trim_start_matches('\u{feff}');
+    let text = without_mark(text);
     let text = Some(text.trim_start()).filter(|rest| rest.starts_with("#!")).unwrap_or(text);
     let line_ending = if text.contains('\n') { "\r\n" } else { "\r" };
     let script = text.replace(line_ending, "\n");

@@ -3,3 +3,4 @@
 pub mod quantity;
 pub mod suggest;
 pub mod target;
+pub mod text;

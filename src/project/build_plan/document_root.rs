@@ -68,7 +68,8 @@ impl BuildPlan {
 
         // Rules that could not be read exactly must not be replaced.
         let own = source.read(".htaccess");
-        let is_unreadable = own.contains('\u{fffd}') || (own.is_empty() && source.has(".htaccess"));
+        let is_unreadable =
+            own.contains(nodectl_model::syntax::text::INVALID) || (own.is_empty() && source.has(".htaccess"));
         if self.has_heroku_method() && !is_unreadable {
             self.say("Denying requests for logs, databases and settings files, in .htaccess");
             self.files.insert(".htaccess".into(), format!("{}{PRIVATE_FILES}{own}", config_rule(source)));

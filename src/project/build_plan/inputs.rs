@@ -4,6 +4,7 @@ use crate::package;
 use crate::procfile::Lines;
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::manifest::built::PROCFILE_VARIABLE;
+use nodectl_model::syntax::text::without_mark;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -118,7 +119,7 @@ pub fn without_launcher(command: &[String]) -> &[String] {
 
 /// Reads the tables from the text, because the spec of a manifest without any has `web` too.
 fn declared_processes(spec: &AppSpec, manifest: &str) -> BTreeSet<String> {
-    let document: toml::Table = toml::from_str(manifest.trim_start_matches('\u{feff}')).unwrap_or_default();
+    let document: toml::Table = toml::from_str(without_mark(manifest)).unwrap_or_default();
     let tables =
         document.get("process").and_then(toml::Value::as_table).into_iter().flat_map(|table| table.keys());
     let routed =

@@ -39,7 +39,7 @@ pub(super) fn named(inputs: &Inputs, source: &Listing<'_>) -> Vec<String> {
         return inputs.buildpacks.clone();
     }
     let text = source.read(".buildpacks");
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let lines = text.lines().map(str::trim);
     lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
 }
 

@@ -222,7 +222,7 @@ fn members(source: &Listing<'_>) -> Vec<Member> {
 fn patterns(source: &Listing<'_>) -> Vec<String> {
     // A YAML parser would need limits on aliases and nesting, and this is one flat list.
     let text = source.read("pnpm-workspace.yaml");
-    let lines = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split('#').next());
+    let lines = text.lines().filter_map(|line| line.split('#').next());
     let list = lines
         .skip_while(|line| !line.starts_with("packages:"))
         .take_while(|line| line.starts_with("packages:") || !line.starts_with(char::is_alphabetic));

@@ -16,12 +16,10 @@ fn pattern(text: &str) -> Regex {
 
 /// The text before a reference to an image or a stage, and the reference.
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| {
-    pattern(r"(?im)(^\x{feff}?[ \t]*FROM[ \t]+(?:--\S+[ \t]+)*|--from=|--mount=\S*\bfrom=)([^\s,]+)")
+    pattern(r"(?im)(^[ \t]*FROM[ \t]+(?:--\S+[ \t]+)*|--from=|--mount=\S*\bfrom=)([^\s,]+)")
 });
-static STAGE: LazyLock<Regex> =
-    LazyLock::new(|| pattern(r"(?im)^\x{feff}?[ \t]*FROM[ \t].*[ \t]AS[ \t]+(\S+)"));
-static ARGUMENT: LazyLock<Regex> =
-    LazyLock::new(|| pattern(r#"(?im)^\x{feff}?[ \t]*ARG[ \t]+(\w+)=["']?([^\s"']*)"#));
+static STAGE: LazyLock<Regex> = LazyLock::new(|| pattern(r"(?im)^[ \t]*FROM[ \t].*[ \t]AS[ \t]+(\S+)"));
+static ARGUMENT: LazyLock<Regex> = LazyLock::new(|| pattern(r#"(?im)^[ \t]*ARG[ \t]+(\w+)=["']?([^\s"']*)"#));
 static VARIABLE: LazyLock<Regex> = LazyLock::new(|| pattern(r"\$(?:(\w+)|\{(\w+)(?::-([^}]*))?\})"));
 
 /// An image's name without its default tag.

@@ -51,7 +51,7 @@ impl Conversion {
         let listing = Listing::of_directory_without(directory, is_skipped);
         let input = super::Input {
             path: &file,
-            text: text.trim_start_matches('\u{feff}'),
+            text: &text,
             source: &listing,
             name,
             directory_name: directory_name.as_deref().unwrap_or("app"),

@@ -5,6 +5,7 @@ use super::Error;
 use super::lines::{Lines, item_path, key_path};
 use crate::compose::syntax::yaml::{self, Reader};
 use crate::compose::{KeyReport, Outcome};
+use nodectl_model::syntax::text::check_values;
 use serde::Serialize;
 use serde_json::Value;
 use std::cell::RefCell;
@@ -46,14 +47,16 @@ impl Key {
 
 impl Document {
     pub fn toml(file: &str, text: &str) -> Result<Self, Error> {
+        check_values(text, |text| toml::from_str::<Value>(text).ok())?;
         let mut root = toml::from_str(text).map_err(|error| Error::of_toml(text, &error))?;
         keep_decimals(&mut root, &DeValue::Table(DeTable::parse_recoverable(text).0.into_inner()));
         Ok(Self::new(file, root, Lines::of_toml(text)))
     }
 
     pub fn yaml(file: &str, text: &str) -> Result<Self, Error> {
-        let mut documents =
-            Reader::default().parse(text, &mut |text| Ok(text.to_owned())).map_err(Error::Yaml)?;
+        let parse = |text: &str| Reader::default().parse(text, &mut |text| Ok(text.to_owned()));
+        check_values(text, |text| parse(text).ok())?;
+        let mut documents = parse(text).map_err(Error::Yaml)?;
         documents.retain(|document| !document.is_null());
         if documents.len() > 1 {
             return Err(Error::Yaml("it has several YAML documents; join them".into()));
@@ -62,6 +65,7 @@ impl Document {
     }
 
     pub fn json(file: &str, text: &str) -> Result<Self, Error> {
+        check_values(text, |text| serde_json::from_str::<Value>(text).ok())?;
         let document = Self::new(file, serde_json::from_str(text)?, Lines::of_yaml(text));
         let repeated = document.lines.repeated.iter().map(|path| {
             document.key(path, Outcome::Changed("it occurs twice, and the last value is used".into()))

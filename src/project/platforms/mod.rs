@@ -53,6 +53,8 @@ pub enum Error {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
+    InvalidBytes(#[from] nodectl_model::syntax::text::InvalidBytes),
+    #[error(transparent)]
     Procfile(#[from] procfile::InvalidLine),
 }
 

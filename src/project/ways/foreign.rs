@@ -32,7 +32,7 @@ pub(super) fn read(
     text: &str,
     default: Option<&str>,
 ) -> Result<(Outline, Option<String>), Error> {
-    let document = parse(path, text.trim_start_matches('\u{feff}'))?;
+    let document = parse(path, text)?;
     let mut outline = Outline { volumes: volumes(&document), steps: steps(&document), ..Outline::default() };
 
     let named = ["/builder/dockerfile", "/build/dockerfilePath", "/build/docker/web"]

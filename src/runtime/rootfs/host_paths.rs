@@ -5,6 +5,7 @@
 
 use crate::launch::{Mount, MountSource};
 use crate::rootfs::layer_files::path_in_root;
+use nodectl_model::syntax::text::without_mark;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -54,7 +55,7 @@ fn resolve(data_dir: &Path, path: &Path, read_only: bool) -> Result<PathBuf, Str
 
 /// Each allowed path and whether it may be written to. Other lines are comments.
 fn entries(list: &str) -> impl Iterator<Item = (PathBuf, bool)> {
-    let lines = list.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let lines = without_mark(list).lines().map(str::trim);
     lines.filter(|line| line.starts_with('/')).map(|line| match line.strip_suffix(":ro") {
         Some(path) => (canonical(Path::new(path)), false),
         None => (canonical(Path::new(line)), true),

@@ -18,6 +18,7 @@ use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::forge::{CONNECTIONS, setting_key};
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::ingress::options::IngressOption;
+use nodectl_model::syntax::text::without_mark;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
 use russh::keys::ssh_key::LineEnding;
@@ -240,7 +241,7 @@ fn sponsor(app: &AppKey) -> Option<Sponsor> {
 /// The private and the public key in OpenSSH's formats. An empty `given` makes a new one.
 fn deploy_key(given: &str, app: &AppKey) -> Result<(String, String), Fault> {
     let unusable = || Fault::Invalid("the deploy key must be an SSH private key without a passphrase".into());
-    let mut key: PrivateKey = match given.trim_start_matches('\u{feff}').trim() {
+    let mut key: PrivateKey = match without_mark(given).trim() {
         "" => Ed25519Keypair::from_seed(&clock::random_bytes::<32>()).into(),
         text => russh::keys::decode_secret_key(text, None).map_err(|_| unusable())?,
     };

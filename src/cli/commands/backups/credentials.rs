@@ -47,7 +47,7 @@ impl Settings {
     }
 
     fn parse(text: &str, profile: Option<&str>) -> Result<Self, String> {
-        let text = text.trim_start_matches('\u{feff}').trim();
+        let text = text.trim();
         let mut settings = Self::default();
         if text.starts_with('{') {
             settings.add_json(&serde_json::from_str(text).map_err(|_| "is not valid JSON".to_owned())?);
@@ -127,7 +127,7 @@ mod tests {
     fn credentials_are_read_in_the_usual_formats() {
         for text in [
             "AWS_ACCESS_KEY_ID=id\nAWS_SECRET_ACCESS_KEY=a/b+c=",
-            "\u{feff}# keys\r\nexport AWS_ACCESS_KEY_ID=\"id\" # ops\r\nexport AWS_SECRET_ACCESS_KEY='a/b+c='\r\n",
+            "# keys\r\nexport AWS_ACCESS_KEY_ID=\"id\" # ops\r\nexport AWS_SECRET_ACCESS_KEY='a/b+c='\r\n",
             "[other]\naws_access_key_id = x\n[default]\naws_access_key_id = id\naws_secret_access_key = a/b+c=",
             "[profile backups]\naccess_key: id\nsecret_key: a/b+c= # new",
             r#"{"AccessKey": {"AccessKeyId": "id", "SecretAccessKey": "a/b+c="}}"#,

@@ -166,7 +166,7 @@ async fn create(args: CreateArguments, client: Client) -> anyhow::Result<ExitCod
 }
 
 fn app_of(manifest: &str) -> Option<String> {
-    let table: toml::Table = toml::from_str(manifest.trim_start_matches('\u{feff}')).ok()?;
+    let table: toml::Table = toml::from_str(manifest).ok()?;
     Some(table.get("app")?.as_str()?.to_owned())
 }
 

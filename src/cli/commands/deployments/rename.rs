@@ -18,8 +18,7 @@ pub(super) fn set_app(text: &mut String, app: &str, environment: Option<&str>) -
     let mut names: Names = toml::from_str(text).ok()?;
     let own = environment.and_then(|name| names.environment.remove(name)?.app);
     let Some(written) = own.or(names.app) else {
-        let start = text.len() - text.trim_start_matches('\u{feff}').len();
-        text.insert_str(start, &format!("app = \"{app}\"\n"));
+        text.insert_str(0, &format!("app = \"{app}\"\n"));
         return None;
     };
 

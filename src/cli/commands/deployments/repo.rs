@@ -284,7 +284,7 @@ fn read_file(path: Option<&Path>, bytes_max: usize) -> anyhow::Result<String> {
     let name = if path == Path::new("-") { "standard input".to_owned() } else { path.display().to_string() };
 
     let text = read_text(path, bytes_max).with_context(|| format!("could not read {name}"))?;
-    match text.trim_start_matches('\u{feff}').trim() {
+    match text.trim() {
         "" => Err(Failure::usage(format!("{name} is empty")).into()),
         text => Ok(text.replace("\r\n", "\n")),
     }

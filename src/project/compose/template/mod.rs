@@ -38,6 +38,7 @@ use crate::dotenv::Variables;
 use generate::Generator;
 use hosts::{Exposure, Hosts};
 use nodectl_model::app::secret::VALUE_BYTES_MAX;
+use nodectl_model::syntax::text::without_mark;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -309,7 +310,7 @@ impl Request {
 
     fn draft(&self, generator: &mut Generator) -> Result<Draft, String> {
         let (Template { compose, settings, .. }, given) = (&self.template, &self.record.variables);
-        let compose = compose.trim_start_matches('\u{feff}');
+        let compose = without_mark(compose);
         match settings {
             _ if self.record.template.is_empty() => Ok(Draft {
                 references: references_in(&parse_raw(compose)?),

@@ -28,8 +28,7 @@ pub(super) fn read(
     }
 
     let text = input.source.read(FILE);
-    let document = Document::yaml(FILE, text.trim_start_matches('\u{feff}'))
-        .map_err(|error| Error::Yaml(format!("{FILE}: {error}")))?;
+    let document = Document::yaml(FILE, &text).map_err(|error| Error::Yaml(format!("{FILE}: {error}")))?;
     let top = document.root();
     let mut processes = build(app, &top.get("build"));
 

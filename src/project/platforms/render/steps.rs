@@ -115,7 +115,7 @@ pub(super) fn uses_database(step: &str) -> bool {
 
 /// `None` for shell text that is more than a sequence of commands.
 fn split(text: &str) -> Option<Vec<String>> {
-    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace("\\\n", " ");
+    let text = text.replace("\r\n", "\n").replace("\\\n", " ");
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     let lines = lines
         .map(|line| if line.contains(['"', '\'']) { line } else { line.split(" #").next().unwrap_or(line) });

@@ -20,7 +20,7 @@ impl ManifestFile {
     pub fn read(path: &Path) -> Result<Self, Vec<ManifestError>> {
         let text = crate::input::read_manifest(path).map_err(|error| {
             let message = match error.kind() {
-                std::io::ErrorKind::InvalidData => "not UTF-8 text: save the file as UTF-8".to_owned(),
+                std::io::ErrorKind::InvalidData => error.to_string(),
                 _ => format!("could not read the file: {error}"),
             };
             vec![file_error(path, "", message)]

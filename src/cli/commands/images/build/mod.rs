@@ -18,6 +18,7 @@ use crate::commands::deployments::site::Choice;
 use crate::failure::{Failure, from_status, is_broken_pipe};
 use crate::output::{Out, OutputArguments, Tone, say, units};
 use crate::target::{MANIFEST, label_from};
+use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
 use nodectl_project::source;
 use nodectl_proto::v1::{self, exec_input::Input, task_start::Work};
@@ -180,7 +181,11 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
     let mut project = Project::new(directory);
     if directory.join(MANIFEST).exists() {
         let file = source::confine(directory, MANIFEST)?;
-        project = project.with_manifest(&file.display().to_string(), &source::read_text(&file)?)?;
+        project = project.with_manifest(
+            &file.display().to_string(),
+            &crate::input::read_manifest(&file)
+                .with_context(|| format!("could not read {}", file.display()))?,
+        )?;
     }
 
     if args.tag.is_empty() {

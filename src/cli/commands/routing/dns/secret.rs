@@ -27,7 +27,7 @@ pub(super) fn read(file: Option<&Path>, subject: &str) -> anyhow::Result<String>
         }
     };
 
-    match text.trim_start_matches('\u{feff}').trim() {
+    match text.trim() {
         "" => Err(Failure::usage(format!("the {subject} is empty"))
             .hint("pass it on standard input, or with --secret-file FILE")
             .into()),

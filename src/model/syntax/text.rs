@@ -1,0 +1,101 @@
+//! Turns the bytes of a user's file into text. [`decode`] never fails, so that a Windows-1252 `é` in a comment does no
+//! harm; the file's reader then refuses it in a value, with [`check_values`].
+
+use std::fmt::Debug;
+
+/// Stands for bytes that are not text. Unlike U+FFFD, this noncharacter occurs in no real file, and YAML allows it.
+pub const INVALID: char = '\u{fdd0}';
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line} {}", Self::PROBLEM)]
+pub struct InvalidBytes {
+    pub line: usize,
+}
+
+impl InvalidBytes {
+    /// Follows the name of a line.
+    pub const PROBLEM: &str = "has bytes that are not UTF-8 text: save the file as UTF-8";
+}
+
+/// Reads UTF-8, or UTF-16 with a byte order mark, as PowerShell writes it. The mark is dropped.
+pub fn decode(bytes: &[u8]) -> String {
+    let utf16 = |unit: fn([u8; 2]) -> u16| -> String {
+        let (pairs, rest) = bytes.as_chunks();
+        let characters = char::decode_utf16(pairs.iter().copied().map(unit));
+        characters.map(|it| it.unwrap_or(INVALID)).chain(rest.iter().map(|_| INVALID)).collect()
+    };
+    let text = match bytes {
+        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
+        _ => {
+            let chunks = bytes.utf8_chunks();
+            chunks.flat_map(|it| it.valid().chars().chain(it.invalid().first().map(|_| INVALID))).collect()
+        }
+    };
+    without_mark(&text).to_owned()
+}
+
+/// As [`decode`], for a file without comments.
+///
+/// # Errors
+/// The first line with bytes that are not text.
+pub fn decode_strictly(bytes: &[u8]) -> Result<String, InvalidBytes> {
+    let text = decode(bytes);
+    check_values(&text, |text| Some(text.to_owned()))?;
+    Ok(text)
+}
+
+/// Drops a byte order mark from text that did not pass [`decode`], such as a field of a request.
+pub fn without_mark(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}')
+}
+
+/// Refuses a decoded `text` if bytes that were not text reach the result of `parse`, and so are in no comment.
+///
+/// Each gets a tag with its line, so that any format's own parser decides. A syntax error is left for it to report.
+///
+/// # Errors
+/// The first such line.
+pub fn check_values<T: Debug>(text: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<(), InvalidBytes> {
+    const TAG: &str = "not-utf-8-in-line-";
+    if !text.contains(INVALID) {
+        return Ok(());
+    }
+
+    let lines = text.split_inclusive('\n').enumerate();
+    let tagged: String =
+        lines.map(|(at, line)| line.replace(INVALID, &format!("{TAG}{}-", at + 1))).collect();
+
+    let values = format!("{:?}", parse(&tagged));
+    let lines = values.split(TAG).skip(1).filter_map(|after| after.split('-').next()?.parse().ok());
+    lines.min().map_or(Ok(()), |line| Err(InvalidBytes { line }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_order_mark_selects_the_encoding_and_is_dropped() {
+        for bytes in
+            [&b"\xff\xfew\x00\xe9\x00"[..], b"\xfe\xff\x00w\x00\xe9", b"\xef\xbb\xbfw\xc3\xa9", b"w\xc3\xa9"]
+        {
+            assert_eq!(decode_strictly(bytes).as_deref(), Ok("wé"));
+        }
+        assert_eq!(decode_strictly(b"\xff\xfew\x00\n\x00x"), Err(InvalidBytes { line: 2 }));
+    }
+
+    #[test]
+    fn invalid_bytes_pass_only_in_a_comment() {
+        for (bytes, line) in [
+            (&b"# caf\xe9\na = 'x' # \xe9\n"[..], None),
+            (b"a = '\xef\xbf\xbd'", None),
+            (b"# caf\xe9\nz = 'caf\xe9' # \xe9\na = '\xe9'", Some(2)),
+            (b"a = [\n\n'# \xe9']", Some(3)),
+            (b"'\xe9' = 1", Some(1)),
+        ] {
+            let result = check_values(&decode(bytes), |text| text.parse::<toml::Table>().ok());
+            assert_eq!(result.err().map(|it| it.line), line, "{}", bytes.escape_ascii());
+        }
+    }
+}
