@@ -10,6 +10,7 @@ pub mod errors;
 pub mod fair_queue;
 pub mod files;
 pub mod outbound;
+pub mod process;
 pub mod query_values;
 pub mod relay;
 pub mod requests;

@@ -159,10 +159,7 @@ fn without_credentials(form: &Fields) -> Fields {
 
 /// Drops the sequences that colour a terminal or move its cursor.
 fn without_escapes(text: &str) -> String {
-    let mut pieces = text.split("\x1b[");
-    let first = pieces.next().unwrap_or_default();
-    let rest = pieces.map(|piece| piece.split_once(|c: char| c.is_ascii_alphabetic()).map_or("", |it| it.1));
-    std::iter::once(first).chain(rest).collect()
+    anstream::adapter::strip_str(text).to_string()
 }
 
 #[cfg(test)]

@@ -56,8 +56,7 @@ impl Postmaster {
     }
 
     pub fn is_suspended(&self) -> bool {
-        let stat = self.child.id().and_then(|pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok());
-        stat.is_some_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('T')))
+        self.child.id().and_then(nodectl_base::process::stat).is_some_and(|stat| stat.state == 'T')
     }
 
     pub fn exit_status(&mut self) -> Option<ExitStatus> {

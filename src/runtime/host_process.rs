@@ -153,6 +153,5 @@ fn all_processes() -> impl Iterator<Item = i32> {
 
 /// `None` if the process is gone.
 fn parent_of(pid: i32) -> Option<i32> {
-    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-    String::from_utf8_lossy(&stat).rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
+    Some(nodectl_base::process::stat(pid)?.ppid)
 }

@@ -10,6 +10,7 @@ use crate::advice;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
+use unicode_width::UnicodeWidthStr;
 
 #[derive(Args, Debug, Clone, Copy, Default)]
 pub struct OutputArguments {
@@ -296,7 +297,7 @@ impl Table {
         for row in std::iter::once(&header).chain(&self.rows) {
             for (&column, &width) in before.iter().zip(&widths) {
                 let cell = &row[column];
-                let padding = width + GAP - cell.text.chars().count();
+                let padding = width + GAP - cell.text.width();
                 text.push_str(&paint.paint(cell.tone, &cell.text));
                 text.push_str(&" ".repeat(padding));
             }
@@ -317,7 +318,7 @@ impl Table {
     }
 
     fn width_of(&self, column: usize) -> usize {
-        let cells = self.rows.iter().map(|row| row[column].text.chars().count());
+        let cells = self.rows.iter().map(|row| row[column].text.width());
         cells.max().unwrap_or(0).max(self.headers[column].len())
     }
 }
@@ -333,7 +334,7 @@ fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
         let line = lines.last_mut().expect("there is always a line");
         if line.is_empty() {
             line.push_str(word);
-        } else if line.chars().count() + 1 + word.chars().count() <= width {
+        } else if line.width() + 1 + word.width() <= width {
             line.push(' ');
             line.push_str(word);
         } else {

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// CAs refuse requests without one (RFC 8555 §6.1).
 const USER_AGENT: &str = concat!("nodectl/", env!("CARGO_PKG_VERSION"));
@@ -45,16 +45,6 @@ impl Hints {
             self.order_expires_ms.store(expires_ms, Ordering::Relaxed);
         }
     }
-
-    fn record_retry_after(&self, header: &str, now: SystemTime) {
-        self.retry_after_s.fetch_max(parse_retry_after(header, now).unwrap_or(0), Ordering::Relaxed);
-    }
-}
-
-/// Returns seconds. The header holds those or a date (RFC 9110 §10.2.3).
-fn parse_retry_after(header: &str, now: SystemTime) -> Option<u64> {
-    let until_date = || Some(httpdate::parse_http_date(header).ok()?.duration_since(now).ok()?.as_secs());
-    header.parse().ok().or_else(until_date)
 }
 
 #[derive(Clone)]
@@ -81,12 +71,11 @@ impl Client {
     pub async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<Duration>), Error> {
         let request = self.inner.get(url).header(http::header::USER_AGENT, USER_AGENT);
         let response = request.send().await.and_then(reqwest::Response::error_for_status).map_err(other)?;
-        let header = response.headers().get(http::header::RETRY_AFTER).and_then(|value| value.to_str().ok());
-        let retry_after = header.and_then(|header| parse_retry_after(header, SystemTime::now()));
+        let retry_after = nodectl_base::outbound::retry_after(response.headers());
 
         let body = Limited::new(reqwest::Body::from(response), RESPONSE_BYTES_MAX);
         let bytes = body.collect().await.map_err(Error::Other)?.to_bytes();
-        Ok((serde_json::from_slice(&bytes)?, retry_after.map(Duration::from_secs)))
+        Ok((serde_json::from_slice(&bytes)?, retry_after))
     }
 
     async fn send(self, request: http::Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, Error> {
@@ -95,9 +84,9 @@ impl Client {
         let request = http::Request::from_parts(head, body.to_bytes()).try_into().map_err(other)?;
         let response = self.inner.execute(request).await.map_err(other)?;
         if !response.status().is_success()
-            && let Some(header) = response.headers().get(http::header::RETRY_AFTER)
+            && let Some(delay) = nodectl_base::outbound::retry_after(response.headers())
         {
-            self.hints.record_retry_after(header.to_str().unwrap_or_default(), SystemTime::now());
+            self.hints.retry_after_s.fetch_max(delay.as_secs(), Ordering::Relaxed);
         }
 
         let (head, body) = http::Response::<reqwest::Body>::from(response).into_parts();
@@ -131,14 +120,5 @@ mod tests {
         hints.record_body(br#"{"expires": "1970-01-01T00:00:09Z", "challenges": []}"#);
         hints.record_body(b"-----BEGIN CERTIFICATE-----");
         assert_eq!(hints.order_expires_ms(), Some(2000));
-    }
-
-    #[test]
-    fn retry_after_is_read_as_seconds_or_a_date() {
-        for (header, seconds) in [("120", 120), ("Thu, 01 Jan 1970 01:00:00 GMT", 3600), ("soon", 0)] {
-            let hints = Hints::default();
-            hints.record_retry_after(header, SystemTime::UNIX_EPOCH);
-            assert_eq!(hints.retry_after().as_secs(), seconds);
-        }
     }
 }

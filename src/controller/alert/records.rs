@@ -3,6 +3,7 @@
 use super::deploys::DEPLOY_FINISHED;
 use super::receiver::{Owner, Receiver};
 use super::rules::RECEIVER_FAILING;
+use anstream::adapter::strip_str;
 use nodectl_model::ClusterState;
 pub use nodectl_model::cluster::services::RECEIVERS;
 use nodectl_model::cluster::services::Service;
@@ -291,26 +292,15 @@ fn tenant_receiver(state: &ClusterState, name: &str, setting: &Setting) -> Optio
 /// Removes terminal colours and control characters other than newlines, and cuts the text to size.
 pub(crate) fn plain_text(text: &str, bytes_max: usize) -> String {
     let mut plain = String::new();
-    let mut chars = text.trim().chars().peekable();
-    while let Some(c) = chars.next() {
+    // Line by line, so that a sequence without an end hides no other.
+    let lines: Vec<String> = text.trim().split('\n').map(|line| strip_str(line).to_string()).collect();
+    for c in lines.join("\n").chars() {
         if plain.len() + c.len_utf8() + '…'.len_utf8() > bytes_max {
             plain.push('…');
             break;
         }
 
         match c {
-            '\u{1b}' if chars.next_if_eq(&'[').is_some() => {
-                while chars.next_if(|c| (' '..'@').contains(c)).is_some() {}
-                chars.next_if(|c| ('@'..='~').contains(c));
-            }
-            // A command such as a title or a link. It ends with BEL, or with an escape that the next arm drops.
-            '\u{1b}' if chars.next_if_eq(&']').is_some() => {
-                while chars.next_if(|c| !c.is_control()).is_some() {}
-            }
-            '\u{1b}' => {
-                while chars.next_if(|c| (' '..'0').contains(c)).is_some() {}
-                chars.next_if(|c| ('0'..='~').contains(c));
-            }
             '\n' => plain.push(c),
             '\t' | '\u{2028}' | '\u{2029}' => plain.push(' '),
             // Bidirectional overrides could disguise the text that follows.

@@ -5,8 +5,8 @@ use super::{Credentials, Error, http};
 use data_encoding::BASE64;
 use nodectl_base::clock;
 use reqwest::Url;
+use ring::hmac;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use zeroize::Zeroizing;
 
@@ -14,7 +14,6 @@ const SERVER: &str = "the webhook";
 /// Marks a key that is written in base64.
 const KEY_PREFIX: &str = "whsec_";
 const KEY_BYTES_MIN: usize = 16;
-const SHA256_BLOCK_BYTES: usize = 64;
 
 pub(super) struct Webhook {
     client: reqwest::Client,
@@ -84,20 +83,9 @@ fn parse_key(text: &str) -> Result<Zeroizing<Vec<u8>>, Error> {
 }
 
 fn signature(key: &[u8], id: &str, timestamp: &str, body: &str) -> String {
-    format!("v1,{}", BASE64.encode(&hmac_sha256(key, format!("{id}.{timestamp}.{body}").as_bytes())))
-}
-
-/// RFC 2104.
-fn hmac_sha256(key: &[u8], message: &[u8]) -> Vec<u8> {
-    let mut block = Zeroizing::new([0_u8; SHA256_BLOCK_BYTES]);
-    match key.len() {
-        ..=SHA256_BLOCK_BYTES => block[..key.len()].copy_from_slice(key),
-        _ => block[..32].copy_from_slice(&Sha256::digest(key)),
-    }
-
-    let keyed = |pad: u8| Sha256::new_with_prefix((*block).map(|byte| byte ^ pad));
-    let inner = keyed(0x36).chain_update(message).finalize();
-    keyed(0x5c).chain_update(inner).finalize().to_vec()
+    let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+    let tag = hmac::sign(&key, format!("{id}.{timestamp}.{body}").as_bytes());
+    format!("v1,{}", BASE64.encode(tag.as_ref()))
 }
 
 #[cfg(test)]
@@ -111,10 +99,6 @@ mod tests {
             signature(&key, "msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330", r#"{"test": 2432232314}"#),
             "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
         );
-
-        // RFC 4231, test case 6.
-        let long = hmac_sha256(&[0xaa; 131], b"Test Using Larger Than Block-Size Key - Hash Key First");
-        assert_eq!(hex::encode(long), "60e431591ee0b67f0d8a26aacbf5b77f8e0bc6213728c5140546040f0ee37f54");
     }
 
     #[test]

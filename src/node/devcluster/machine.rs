@@ -449,18 +449,12 @@ pub fn tree(init: i32) -> BTreeSet<i32> {
     found
 }
 
-/// The fields after the name in `/proc/PID/stat`, starting with the state and the parent PID.
-fn stat(pid: i32) -> Option<String> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(text.rsplit_once(") ")?.1.to_owned())
-}
-
 fn parent_of(pid: i32) -> Option<i32> {
-    stat(pid)?.split(' ').nth(1)?.parse().ok()
+    Some(nodectl_base::process::stat(pid)?.ppid)
 }
 
 fn letter(pid: i32) -> Option<char> {
-    stat(pid)?.chars().next()
+    Some(nodectl_base::process::stat(pid)?.state)
 }
 
 /// Finds the node process among PID 1's children. The others are inherited shims and the proxy.

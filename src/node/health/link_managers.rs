@@ -129,19 +129,8 @@ fn settings<'a>(text: &'a str, section: &'a str) -> impl Iterator<Item = (&'a st
 }
 
 fn matches_any<'a>(patterns: impl IntoIterator<Item = &'a str>, name: &str) -> bool {
-    patterns.into_iter().any(|pattern| matches_glob(pattern.as_bytes(), name.as_bytes()))
-}
-
-/// Supports `*` and `?`.
-fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
-    match (pattern, name) {
-        ([], _) => name.is_empty(),
-        ([b'*', rest @ ..], _) => (0..=name.len()).any(|skipped| matches_glob(rest, &name[skipped..])),
-        ([wanted, rest @ ..], [found, others @ ..]) => {
-            (*wanted == b'?' || wanted == found) && matches_glob(rest, others)
-        }
-        (_, []) => false,
-    }
+    let mut globs = patterns.into_iter().filter_map(|pattern| globset::Glob::new(pattern).ok());
+    globs.any(|glob| glob.compile_matcher().is_match(name))
 }
 
 #[cfg(test)]

@@ -49,9 +49,7 @@ pub(super) fn spawn(tasks: &mut Tasks, archive: Arc<Archive>, cluster: Option<Cl
 /// Differs for each boot of the host. The start time of process 1 covers a host that is itself a container.
 fn boot_name() -> String {
     let kernel = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let init = fs::read_to_string("/proc/1/stat").unwrap_or_default();
-    // Field 22; field 3 follows the name (proc_pid_stat(5)).
-    let started = init.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(22 - 3));
+    let started = nodectl_base::process::stat(1).map(|stat| stat.starttime.to_string());
     format!("{} {}", kernel.trim(), started.unwrap_or_default())
 }
 

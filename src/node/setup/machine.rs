@@ -22,13 +22,10 @@ pub fn capacity(data: &Path) -> Resources {
 /// This process's CPU time in seconds and resident memory in bytes. `None` if /proc does not have the Linux
 /// format (proc_pid_stat(5)).
 pub fn own_usage() -> Option<(f64, u64)> {
-    let text = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // Skip the command name, which may contain spaces and parentheses.
-    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
-    let number = |at: usize| fields.get(at - 3)?.parse::<u64>().ok();
+    let stat = nodectl_base::process::stat("self")?;
     let ticks = rustix::param::clock_ticks_per_second() as f64;
     let pages = rustix::param::page_size() as u64;
-    Some(((number(14)? + number(15)?) as f64 / ticks, number(24)?.saturating_mul(pages)))
+    Some(((stat.utime + stat.stime) as f64 / ticks, stat.rss.saturating_mul(pages)))
 }
 
 /// `linux/amd64`: the OCI names of this program's target.

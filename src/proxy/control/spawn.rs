@@ -446,9 +446,9 @@ fn open_process(pid: u32) -> Result<OwnedFd, Error> {
 /// Returns `PID START`, which is unique within a boot: a reused pid has another start time (field 22 of
 /// proc_pid_stat(5), in ticks since boot).
 fn identity(pid: u32) -> String {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let start = stat.rsplit(')').next().and_then(|rest| rest.split_whitespace().nth(19));
-    format!("{pid} {}", start.unwrap_or("?"))
+    let start =
+        nodectl_base::process::stat(pid).map_or_else(|| "?".to_owned(), |stat| stat.starttime.to_string());
+    format!("{pid} {start}")
 }
 
 fn write_pid_file(run_dir: &Path, pid: u32) -> Result<(), Error> {

@@ -324,18 +324,13 @@ pub(crate) fn children() -> Vec<i32> {
 /// When a process started, in clock ticks after boot; `None` when there is no such process.
 /// With the pid it names a process for one boot.
 pub(crate) fn start_time(pid: i32) -> Option<u64> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may hold spaces and parentheses: count from the last one.
-    stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()
+    Some(nodectl_base::process::stat(pid)?.starttime)
 }
 
 /// Whether the process with this pid and start time is running; false for a zombie.
 pub(crate) fn is_alive(pid: i32, started: u64) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let Some((_, rest)) = stat.rsplit_once(')') else { return false };
-    let mut fields = rest.split_ascii_whitespace();
-    let has_ended = fields.next().is_none_or(|state| matches!(state, "Z" | "X"));
-    !has_ended && fields.nth(18).and_then(|ticks| ticks.parse().ok()) == Some(started)
+    nodectl_base::process::stat(pid)
+        .is_some_and(|stat| stat.starttime == started && !matches!(stat.state, 'Z' | 'X'))
 }
 
 /// The number of threads in this process.

@@ -5,7 +5,6 @@
 
 use data_encoding::{BASE64, BASE64URL_NOPAD, HEXLOWER};
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const LOWER: &str = "abcdefghijklmnopqrstuvwxyz";
@@ -97,15 +96,8 @@ impl Generator {
 
 /// HMAC-SHA256 (RFC 2104).
 fn hmac(key: &[u8], message: &[u8]) -> Vec<u8> {
-    const BLOCK_BYTES: usize = 64;
-    let mut key = if key.len() > BLOCK_BYTES { Sha256::digest(key).to_vec() } else { key.to_vec() };
-    key.resize(BLOCK_BYTES, 0);
-
-    let pass = |pad: u8, data: &[u8]| {
-        let padded: Vec<u8> = key.iter().map(|byte| byte ^ pad).collect();
-        Sha256::new().chain_update(padded).chain_update(data).finalize().to_vec()
-    };
-    pass(0x5c, &pass(0x36, message))
+    let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key);
+    ring::hmac::sign(&key, message).as_ref().to_vec()
 }
 
 #[cfg(test)]
