@@ -9,9 +9,11 @@ const NICE: i32 = 10;
 const PROCESSORS_MAX: usize = 4;
 
 /// Applies to the calling thread and those that it starts. The process is also the first to be killed when the
-/// host runs out of memory.
-pub fn enter_background() {
-    let _ = setpriority_process(None, NICE);
+/// host runs out of memory. Urgent work keeps its share of the CPU, of which a busy host would leave it a tenth.
+pub fn enter_background(is_urgent: bool) {
+    if !is_urgent {
+        let _ = setpriority_process(None, NICE);
+    }
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
 
     let Ok(allowed) = sched_getaffinity(None) else { return };

@@ -328,7 +328,7 @@ fn volumes_job(state: &ClusterState, job: &Job) -> Result<v1::BackUpVolumesJob, 
     }
 
     let max_pause_ms = pauses.into_iter().min().map(|pause| u32::try_from(millis(pause)).unwrap_or(u32::MAX));
-    Ok(v1::BackUpVolumesJob { volumes, max_pause_ms })
+    Ok(v1::BackUpVolumesJob { volumes, max_pause_ms, is_urgent: is_for_point(job) })
 }
 
 /// The id of the instance that runs the dump command, or 0 for the only writer. Other users of a shared volume may
@@ -349,7 +349,7 @@ fn dump_instance(state: &ClusterState, key: &VolumeKey, command: &[String]) -> O
 
 /// The facts that let the catalogue be rebuilt from the store.
 pub(super) fn labels(state: &ClusterState, job: &Job, subject: &Subject) -> BTreeMap<String, String> {
-    let is_point = job.operation.as_ref().is_some_and(|id| id.starts_with(restore_point::JOB_PREFIX));
+    let is_point = is_for_point(job);
     let is_manual = job.operation.is_some() && !is_point;
     let earlier = state.catalogue(&state.repository(&job.store, subject));
     let period = state.backup_policy(&job.store, subject).retention;
@@ -380,6 +380,10 @@ pub(super) fn labels(state: &ClusterState, job: &Job, subject: &Subject) -> BTre
     let release = running.or_else(|| state.app(subject.app()?)?.serving);
     labels.extend(release.map(|release| (record::RELEASE_LABEL.to_owned(), release.to_string())));
     labels
+}
+
+fn is_for_point(job: &Job) -> bool {
+    job.operation.as_ref().is_some_and(|id| id.starts_with(restore_point::JOB_PREFIX))
 }
 
 fn new_record(state: &ClusterState, replacement: &Replacement, now_ms: u64) -> VolumeRecord {

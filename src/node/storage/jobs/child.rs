@@ -46,7 +46,8 @@ pub fn main() -> ExitCode {
     let mut node = Node::listen();
     // WAL that waits for the CPU is data at risk, and its upload is busiest when the database is.
     if files.confirmed.is_none() {
-        nodectl_backup::priority::enter_background();
+        let is_urgent = matches!(&job.operation, Some(Operation::BackUpVolumes(job)) if job.is_urgent);
+        nodectl_backup::priority::enter_background(is_urgent);
     }
     let reply = execute(job, files, &mut node)
         .unwrap_or_else(|error| Reply { failure: Some(to_failure(&error)), ..Reply::default() });
