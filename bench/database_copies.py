@@ -149,7 +149,8 @@ def lost_seconds(home: Path, image: Path) -> float:
     writer.wait()
 
     acknowledged = dict(line.split("|") for line in log.read_text().splitlines() if "|" in line)
-    restore = ["cluster", "restore", "--from", str(store), "--recovery-key-file", str(home / "key")]
+    restore = ["cluster", "restore", "--take-over", "--from", str(store)]
+    restore += ["--recovery-key-file", str(home / "key")]
     with powered(home / "second", *restore) as node:
         node.await_status(" ready", "db", "show", "main")
         count, last = node.query("main", "select count(*), max(n) from rows").split("|")

@@ -204,7 +204,7 @@ fn rebuilt_cluster_does_not_repeat_an_import() {
         run(&node, "backups run --cluster", true);
         drop(node);
 
-        let node = start(&format!("cluster restore --from {}", store.path().display()));
+        let node = start(&format!("cluster restore --take-over --from {}", store.path().display()));
         await_state(&node, 1, "stopped");
         let rows = wait_for("the database", 120, || {
             let output = node.run(&["exec", "-a", "shop-db", "--", "cat", "/data/rows"]);

@@ -30,7 +30,7 @@ def original(cache):
 
 
 def rebuilt(_cache):
-    start_node(f"cluster restore --from {Path.cwd()}/store --name m2", "rebuilt")
+    start_node(f"cluster restore --take-over --from {Path.cwd()}/store --name m2", "rebuilt")
     for project in PROJECTS:
         wait_until_serving(site(project))
         check(site(project), "first", "second", "after-undo")

@@ -80,7 +80,7 @@ impl Directory {
                 return Ok(());
             }
             file.sync_all()?;
-            durable::rename(&temporary, &self.root.join(path))
+            durable::rename(&temporary, self.root.join(path))
         };
         write().map_err(|error| {
             let _ = fs::remove_file(&temporary);

@@ -1,5 +1,6 @@
 //! Drives the pure parts of the loop against the real state machine and scheduler, with a store in memory.
 
+mod built_in;
 mod images;
 mod restores;
 mod retention;

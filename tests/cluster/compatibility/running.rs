@@ -382,7 +382,7 @@ fn restore(fixture: &Path, source: &str) -> Node {
     let option = if fixture.join(source).is_dir() { "--from" } else { "" };
     let command = format!(
         "cluster restore {option} {0}/{source} --recovery-key-file {0}/recovery-key --name restored --zone z1 \
-         --listen 127.0.0.1:7400 --advertise 127.0.0.1:7400 --hop 127.0.0.1:7401 --http {HTTP}",
+         --take-over --listen 127.0.0.1:7400 --advertise 127.0.0.1:7400 --hop 127.0.0.1:7401 --http {HTTP}",
         fixture.display()
     );
     Node::start_as(&command.split_whitespace().collect::<Vec<_>>())

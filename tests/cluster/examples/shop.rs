@@ -89,8 +89,17 @@ fn restore(dir: &Path) {
     let (store, endpoint) = (format!("s3://{}/shop", s3::BUCKET), format!("http://127.0.0.1:{}", s3::PORT));
     let (credentials, key) = (bucket.credentials_file(), dir.join("recovery-key"));
 
-    let from =
-        ["cluster", "restore", "--from", &store, "--endpoint", &endpoint, "--credentials", &credentials];
+    let from = [
+        "cluster",
+        "restore",
+        "--take-over",
+        "--from",
+        &store,
+        "--endpoint",
+        &endpoint,
+        "--credentials",
+        &credentials,
+    ];
     let addresses = ["--listen", "127.0.0.1:7400", "--hop", "127.0.0.1:7401", "--http", HTTP];
     let node =
         Node::start_as(&[&from[..], &["--recovery-key-file", key.to_str().unwrap()], &addresses].concat());

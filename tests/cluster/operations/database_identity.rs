@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const ROWS: &str = "select array_agg(n order by n) from rows";
-const REBUILD: &str = "cluster restore --from store --recovery-key-file key";
+const REBUILD: &str = "cluster restore --from store --recovery-key-file key --take-over";
 
 fn query(host: &Host, database: &str, sql: &str) -> String {
     host.ok(&format!("db connect {database} -Atc '{sql}'")).trim().to_owned()

@@ -244,7 +244,7 @@ fn rotation_outlives_its_leaders_and_makes_a_removed_servers_disk_worthless() {
             [(7, "before", "never been replaced"), (8, "during-reissue", "were replaced")]
         {
             let mut host = lab.boot(number);
-            host.start(&format!("cluster restore {backup} --recovery-key-file key"));
+            host.start(&format!("cluster restore {backup} --recovery-key-file key --take-over"));
             host.wait_for("cluster rotate-keys --status", rotation);
             let same = host.shell(&format!("printf {SECRET} | \"$NODECTL\" secret set password -o json"));
             assert_contains(&same, "\"changed\":false");
@@ -329,7 +329,8 @@ fn new_store_key_and_recovery_key_leave_earlier_backups_restorable() {
         drop(server);
 
         let mut host = lab.boot(2);
-        let restore = format!("cluster restore --from new --recovery-key-file new-key --at {}", at.trim());
+        let restore =
+            format!("cluster restore --from new --recovery-key-file new-key --take-over --at {}", at.trim());
         assert_contains(&host.try_start(&restore), "--previous-key-file");
         host.start(&format!("{restore} --previous-key-file key"));
         wait_for_text("second", || host.page("db", "/rows"));

@@ -45,6 +45,8 @@ fn long_builds_and_stalled_uploads_hold_up_only_their_own_tenant() {
 fn slow_dumps_hold_up_neither_another_tenant_nor_the_cluster() {
     with_lab(|lab| {
         let host = with_tenants(lab);
+        // The built-in store would start each dump with its app.
+        host.ok("backups off");
         deploy(lab, &host, ("b", "shop"), "");
         for app in ["one", "two", "three"] {
             deploy(lab, &host, ("a", app), "dump = 'sleep 901'");

@@ -3,6 +3,7 @@
 use nodectl_model::ClusterState;
 use nodectl_model::app::drill::DrillRecord;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backup::built_in::holder_in;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
@@ -20,7 +21,12 @@ pub(crate) fn volume_losses(
             return None;
         }
 
-        let (key, backup) = (&record.key, state.latest_backup(&record.key));
+        let key = &record.key;
+        let path = state.repository_path(&nodectl_model::backup::Subject::Volume(key.clone()));
+        let backup = state.latest_backup(key).filter(|backup| {
+            let holder = state.store_of_backup(&path, &backup.id).and_then(|id| holder_in(&id));
+            holder.and_then(|id| state.nodes.get(&id)).is_none_or(|holder| !is_lost(holder))
+        });
         let drills = backup.as_ref().and_then(|_| drills_of(state, record)).unwrap_or_default();
         let standby = state.standby_of(record).filter(|it| {
             state.nodes.get(&it.node).is_some_and(|node| node.down_since.is_none() && !is_lost(node))

@@ -172,7 +172,7 @@ fn archive_outlasts_a_failing_store_a_failover_and_the_cluster() {
         drop(hosts);
 
         let mut host = lab.boot(4);
-        host.start("cluster restore --from store --recovery-key-file key --zone z1");
+        host.start("cluster restore --from store --recovery-key-file key --zone z1 --take-over");
         host.wait_for("db show main", " ready");
         query(&host, "main", "insert into rows values (4)");
         assert_eq!(query(&host, "main", ROWS), "1 2 3 4");

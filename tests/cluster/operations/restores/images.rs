@@ -50,7 +50,7 @@ fn rebuilt_cluster_finds_base_images_and_those_of_project_backups() {
 
         let mut host = lab.boot(2);
         start_registry(&host);
-        host.start("cluster restore --from store --recovery-key-file key");
+        host.start("cluster restore --from store --recovery-key-file key --take-over");
         build(&host, "on-pulled:1", "FROM 127.0.0.1:5000/runtime:1\nRUN test -e /runtime");
         build(&host, "on-loaded:1", "FROM shop:1\nRUN test -e /www");
 
@@ -78,7 +78,7 @@ fn rebuilt_cluster_builds_an_earlier_source_again() {
         drop(host);
 
         let mut host = lab.boot(2);
-        host.start("cluster restore --from store --recovery-key-file key");
+        host.start("cluster restore --from store --recovery-key-file key --take-over");
         deploy(&host, "first");
         assert_eq!(host.ok("exec -a wiki-web -- cat /version"), "first\n");
     });

@@ -3,6 +3,7 @@
 pub(crate) mod advice;
 mod archives;
 mod backups;
+mod built_in;
 mod copies;
 mod disasters;
 mod dumps;

@@ -81,14 +81,21 @@ fn apps_of_a_rehearsal_reach_only_allowed_networks_and_a_cache_starts_empty() {
 }
 
 #[test]
-fn cluster_from_a_file_takes_the_store_and_its_backups_are_skipped_once_that_is_taken_back() {
+fn cluster_takes_a_living_owners_store_only_if_told_and_its_backups_are_skipped_once_that_is_taken_back() {
     with_lab(|lab| {
         let server = lab.init("");
         fill(&server);
         server.ok("backups export all.backup --with-images --with-volumes");
 
         let mut copy = lab.boot(2);
-        copy.start("cluster restore all.backup --recovery-key-file key");
+        for command in ["cluster restore all.backup --recovery-key-file key", FROM_STORE] {
+            let refusal = copy.try_start(command);
+            assert!(refusal.contains("add --read-only") && refusal.contains("or --take-over"), "{refusal}");
+            assert!(!copy.data().exists(), "nothing is created");
+        }
+        server.ok("backups run db");
+
+        copy.start("cluster restore all.backup --recovery-key-file key --take-over");
         copy.page("db", "/rows");
         write_page(&copy, "test");
         copy.ok("backups run db");
@@ -124,7 +131,7 @@ fn rebuild_goes_back_before_an_app_was_removed_and_gives_its_successor_none_of_i
 
         let mut earlier = lab.boot(3);
         assert_contains(&earlier.try_start(&format!("{FROM_STORE} --at 2001-01-01")), "its oldest is from");
-        earlier.start(&format!("{FROM_STORE} --at {}", before.trim()));
+        earlier.start(&format!("{FROM_STORE} --take-over --at {}", before.trim()));
         assert_eq!(earlier.page("db", "/rows"), "real\n");
     });
 }

@@ -1,0 +1,167 @@
+//! The built-in store, and the backups that a change of store leaves behind.
+
+use super::*;
+use nodectl_model::backup::{earlier, source};
+use nodectl_model::cluster::disposable;
+use nodectl_model::cluster::node::Node;
+use std::sync::Arc;
+
+impl Cluster {
+    fn with_built_in_store() -> Self {
+        let mut cluster = Self::new("'data:/data'");
+        cluster.change_store(Store::built_in("own".into()));
+        cluster.work();
+        cluster
+    }
+
+    /// The new store is empty.
+    fn change_store(&mut self, store: Store) {
+        self.world.advance(Duration::from_secs(60));
+        self.snapshots.clear();
+        self.store = Store { set_at_ms: self.world.now.unix_ms, ..store };
+        self.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &self.store)]));
+    }
+
+    fn holder(&self) -> NodeId {
+        self.world.state.backup_holder(self.home("data")).unwrap()
+    }
+
+    fn edit_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
+        change(Arc::make_mut(self.world.state.nodes.get_mut(&id).unwrap()));
+    }
+
+    /// For each backup of `data`, whether it is in the store that the volume uses now.
+    fn are_in_own_store(&self) -> Vec<bool> {
+        let backups = self.world.state.catalogue(&self.series("data").repository);
+        backups.iter().map(|backup| backup.store.is_empty()).collect()
+    }
+}
+
+#[test]
+fn store_starts_only_at_level_8_for_data_that_wants_backups() {
+    for (volumes, level, expected) in [
+        ("'data:/data'", 8, true),
+        ("'data:/data'", 7, false),
+        ("", 8, false),
+        ("{ name = 'data', path = '/data', backup = false }", 8, false),
+    ] {
+        let mut cluster = Cluster::new(volumes);
+        assert!(!cluster.world.state.needs_built_in_store(), "it has a store");
+
+        cluster.act(Action::ChangeSettings(vec![SettingChange::remove(STORE_KEY)]));
+        cluster.world.state.feature_level = level;
+        assert_eq!(cluster.world.state.needs_built_in_store(), expected, "{volumes} at level {level}");
+    }
+}
+
+#[test]
+fn backups_go_to_another_node_and_start_no_drill() {
+    let mut cluster = Cluster::with_built_in_store();
+    assert_ne!(cluster.holder(), cluster.home("data"));
+    assert_eq!(cluster.series("data").status(), Status::Ok);
+    assert_eq!(cluster.world.state.same_machine_warning(&key("shop")), None);
+
+    cluster.world.advance(60 * DAY);
+    assert!(cluster.world.state.due_drills(cluster.world.now).is_empty());
+}
+
+#[test]
+fn disposable_worker_holds_no_backups_and_status_says_that_they_are_on_the_same_machine() {
+    let mut cluster = Cluster::new("'data:/data'");
+    let home = cluster.home("data");
+    let other = *cluster.world.state.nodes.keys().find(|id| **id != home).unwrap();
+    cluster.edit_node(other, |node| {
+        node.raft_id = None;
+        node.labels.insert(disposable::LABEL.into(), "true".into());
+    });
+    cluster.change_store(Store::built_in("own".into()));
+    cluster.work();
+
+    assert_eq!(cluster.holder(), home);
+    let warning = cluster.world.state.same_machine_warning(&key("shop")).unwrap();
+    assert!(
+        warning.starts_with("the only backups of volume shop/data.1 are on the same machine"),
+        "{warning}"
+    );
+
+    cluster.edit_node(other, |node| node.labels.clear());
+    cluster.snapshots.clear();
+    assert_eq!(cluster.work(), ["list", "backup"]);
+    assert_eq!(cluster.holder(), other);
+    assert_eq!(cluster.are_in_own_store(), [false, true]);
+    assert_eq!(cluster.series("data").status(), Status::Ok);
+}
+
+#[test]
+fn holder_that_is_down_is_replaced_only_after_an_hour() {
+    let mut cluster = Cluster::with_built_in_store();
+    let holder = cluster.holder();
+    let now = cluster.world.state.now;
+    cluster.edit_node(holder, |node| {
+        node.status = NodeStatus::Down;
+        node.down_since = Some(now);
+    });
+
+    cluster.world.state.now = now.saturating_add(Duration::from_secs(3599));
+    assert!(cluster.world.state.plan_backup_holders().is_empty());
+    cluster.world.state.now = now.saturating_add(Duration::from_secs(3600));
+    assert!(!cluster.world.state.plan_backup_holders().is_empty());
+}
+
+#[test]
+fn node_may_write_only_the_backups_of_its_own_volumes() {
+    let cluster = Cluster::with_built_in_store();
+    let may_write = |node, path| cluster.world.state.may_write_backup_file(node, path);
+
+    assert!(may_write(cluster.home("data"), "volumes/default/shop/data.1/data/00/00ab"));
+    assert!(!may_write(cluster.holder(), "volumes/default/shop/data.1/data/00/00ab"));
+    assert!(!may_write(cluster.home("data"), "volumes/default/blog/data.1/config"));
+    assert!(!may_write(cluster.home("data"), "databases/default/main/1/config"));
+}
+
+#[test]
+fn full_holder_gives_up_old_backups_once_and_keeps_the_newest() {
+    let mut cluster = Cluster::with_built_in_store();
+    for _ in 0..4 {
+        cluster.world.advance(DAY);
+        cluster.work();
+    }
+    assert_eq!(cluster.series("data").repository.count, 5);
+
+    cluster.world.advance(DAY);
+    cluster.is_broken = true;
+    cluster.work();
+    assert_eq!(cluster.series("data").status(), Status::Failed);
+
+    cluster.is_broken = false;
+    cluster.world.advance(Duration::from_secs(30));
+    cluster.work();
+    let series = cluster.series("data");
+    assert_eq!((series.status(), series.repository.count), (Status::Ok, 2));
+    assert!(cluster.work().is_empty());
+}
+
+#[test]
+fn backups_in_an_earlier_store_stay_restorable_until_they_expire() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    let made_ms = cluster.choice().0;
+    let old = cluster.store.clone();
+    let record = source::store_key(&earlier::source_id(&old.id()));
+    cluster.act(Action::ChangeSettings(vec![SettingChange::json(record, &old)]));
+
+    cluster.change_store(Store { url: "/next".into(), ..old.clone() });
+    assert_eq!(cluster.choice().0, made_ms);
+    assert_eq!(cluster.series("data").status(), Status::Missing);
+
+    cluster.work();
+    assert_eq!(cluster.are_in_own_store(), [false, true]);
+    let repository = cluster.series("data").repository;
+    let first = &cluster.world.state.catalogue(&repository)[0];
+    assert_eq!(cluster.world.state.store_of_backup(&repository.path, &first.id), Some(old.id()));
+
+    cluster.world.advance(31 * DAY);
+    cluster.work();
+    assert!(cluster.are_in_own_store().iter().all(|is_own| *is_own));
+    assert!(cluster.world.state.earlier_stores().is_empty());
+}

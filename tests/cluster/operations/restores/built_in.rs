@@ -1,0 +1,133 @@
+//! Backups without any set-up, in the built-in store.
+
+use super::advice::mount_disk;
+use super::disasters::{insert, rows};
+use crate::operations::database_identity::await_backup;
+use crate::operations::lab::{Host, Lab, assert_contains, with_lab};
+use crate::postgres_image::{self, TAG};
+use std::path::Path;
+
+const SAME_MACHINE: &str = "the only backups of";
+
+fn write_orders(host: &Host, text: &str) {
+    host.ok(&format!("exec shop -- sh -c 'echo {text} >/www/orders'"));
+}
+
+fn has_backup_files(host: &Host, directory: &str) -> bool {
+    host.data().join("backup-store").join(directory).exists()
+}
+
+/// Adds `shop` with a file and `main` with a table, deletes both, and gets both back. `between` runs before that.
+fn lose_and_restore(host: &Host, image: &Path, between: impl FnOnce()) {
+    host.ok(&format!("image load {}", image.display()));
+    host.ok(&format!("db add postgres main --image {TAG} --memory 128MB --members 1"));
+    host.deploy("shop", "volumes = ['data:/www']");
+    write_orders(host, "teapot");
+    host.ok("backups run shop");
+    host.ok("db connect main -c 'create table rows as select 1 as n'");
+    await_backup(host, "main");
+    insert(host, 2);
+
+    let before = host.shell("date -u +%FT%T.%3NZ");
+    host.ok("exec shop -- busybox rm /www/orders");
+    host.ok("db connect main -c 'drop table rows'");
+    between();
+
+    host.ok(&format!("backups restore shop/data --at {}", before.trim()));
+    assert_eq!(host.page("shop", "/orders"), "teapot\n");
+    host.ok(&format!("db restore main --keep-name --at {}", before.trim()));
+    assert_eq!(rows(host, "main"), "1\n2\n");
+}
+
+#[test]
+fn one_node_gets_a_file_and_a_table_back_even_after_two_changes_of_store() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let host = lab.init("");
+        host.deploy("site", "");
+        assert!(!has_backup_files(&host, ""), "a stateless cluster has no store");
+
+        lose_and_restore(&host, &image, || {
+            assert_contains(&host.ok("status shop"), SAME_MACHINE);
+            host.ok("backups set --store store");
+            assert_contains(&host.ok("backups show"), "kept for 30d");
+            assert!(!host.ok("status shop").contains(SAME_MACHINE));
+        });
+
+        write_orders(&host, "umbrella");
+        host.ok("backups run shop");
+        let before = host.shell("date -u +%FT%T.%3NZ");
+        write_orders(&host, "nothing");
+        host.ok("backups set --store next --new-key");
+        host.ok(&format!("backups restore shop/data --at {}", before.trim()));
+        assert_eq!(host.page("shop", "/orders"), "umbrella\n");
+    });
+}
+
+/// Host 1 is the only server. Only host 2, a worker, takes instances.
+fn three_nodes(lab: &Lab) -> [Host<'_>; 3] {
+    let server = lab.init("");
+    let [second, third] = [2, 3].map(|number| lab.join(number, &server, "--worker"));
+    server.ok("node cordon m1");
+    server.ok("node cordon m3");
+    [server, second, third]
+}
+
+#[test]
+fn three_nodes_get_a_file_and_a_table_back_and_outlive_the_node_with_the_data() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let [server, second, _third] = three_nodes(lab);
+        lose_and_restore(&server, &image, || {
+            assert!(has_backup_files(&server, "volumes") && has_backup_files(&server, "databases"));
+            assert!(!has_backup_files(&second, ""));
+            assert!(!server.ok("status shop").contains(SAME_MACHINE));
+        });
+
+        server.ok("node uncordon m3");
+        drop(second);
+        server.wait_for("backups show", "its node is lost");
+        server.ok("backups restore --lost m2");
+        assert_eq!(server.page("shop", "/orders"), "teapot\n");
+    });
+}
+
+#[test]
+fn full_store_alerts_keeps_the_newest_backup_and_leaves_the_app_its_disk() {
+    with_lab(|lab| {
+        let mut host = lab.boot(1);
+        mount_disk(&host, 400);
+        host.start("init --zone z1");
+        host.ok("image load image.tar");
+        host.deploy("shop", "volumes = ['data:/www']");
+        write_orders(&host, "teapot");
+        host.ok("backups run shop");
+
+        host.ok("exec shop -- sh -c 'busybox head -c 90000000 /dev/urandom >/www/video'");
+        assert_contains(&host.fails("backups run shop"), "is full");
+        host.wait_for("alert ls", "backup-failed");
+        let used_megabytes: u64 = host.shell("du -sm d1/backup-store | cut -f1").trim().parse().unwrap();
+        assert!(used_megabytes <= 80, "{used_megabytes} MB");
+        assert!(!host.ok("cluster show").contains("disk-pressure"));
+        assert_eq!(host.page("shop", "/orders"), "teapot\n");
+
+        host.ok("exec shop -- busybox rm /www/video /www/orders");
+        host.ok("backups restore shop/data");
+        assert_eq!(host.page("shop", "/orders"), "teapot\n");
+        host.wait_for("backups run shop", "backed up");
+    });
+}
+
+#[test]
+fn backups_that_were_turned_off_before_the_first_volume_stay_off() {
+    with_lab(|lab| {
+        let host = lab.init("");
+        host.ok("backups off");
+        host.deploy("shop", "volumes = ['data:/www']");
+        assert_contains(&host.fails("backups run shop"), "backups are off");
+        assert!(!has_backup_files(&host, "volumes"));
+
+        assert_contains(&host.ok("backups set"), "on: built-in, @daily, kept for 7d");
+        host.wait_for("backups show", "shop/data.1 ok");
+    });
+}
