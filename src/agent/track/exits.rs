@@ -8,7 +8,7 @@ use nodectl_model::time::Timestamp;
 use std::time::Duration;
 
 /// Being ready for this long resets the failure count: a recurring crash would have recurred by then.
-const HEALTHY_WHILE: Duration = Duration::from_secs(30);
+pub(super) const HEALTHY_WHILE: Duration = Duration::from_secs(30);
 /// An attempt that was ready for this long has booted, so its crash is probably due to a request. Waiting longer
 /// would not cure that, and would fail all other requests.
 const BOOTED_AFTER: Duration = Duration::from_secs(2);
@@ -139,6 +139,16 @@ mod tests {
         assert_eq!([19; 5].map(&mut crash_after), [(1, 1), (1, 2), (1, 3), (1, 3), (1, 3)]);
         assert_eq!([0; 4].map(&mut crash_after), [(2, 3), (4, 3), (8, 4), (16, 5)]);
         assert_eq!([19, 30].map(&mut crash_after), [(1, 3), (1, 1)]);
+    }
+
+    #[test]
+    fn restart_of_a_node_does_not_revive_a_crash_loop_that_has_ended() {
+        let now = Timestamp::default().saturating_add(Duration::from_hours(1));
+        let started_at = Some(Timestamp::default());
+        for (ready, expected) in [(true, 1), (false, 4)] {
+            let last = Observed { attempt: 5, failures: 4, ready, started_at, ..Observed::default() };
+            assert_eq!(Track::absent(InstanceId(1), &last, now).observed().failures, expected);
+        }
     }
 
     #[test]

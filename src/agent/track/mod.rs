@@ -132,6 +132,10 @@ impl Track {
         let retry_at = observed.retry_at.filter(|_| observed.phase == Phase::Backoff).unwrap_or(now);
         // The clock may have been set back, so cap the wait at the full backoff.
         let not_before = retry_at.min(now.saturating_add(backoff(observed.failures)));
+        // The count is reset only by an exit, so it may be of a crash loop that ended long ago.
+        let was_healthy =
+            observed.ready && observed.started_at.is_some_and(|at| now.since(at) >= exits::HEALTHY_WHILE);
+        let failures = if was_healthy { observed.failures.min(1) } else { observed.failures };
         Track {
             instance,
             attempt: observed.attempt,
@@ -140,8 +144,8 @@ impl Track {
             state: State::Idle { not_before },
             ready: false,
             address: None,
-            failures: observed.failures,
-            failures_since_boot: observed.failures,
+            failures,
+            failures_since_boot: failures,
             last_exit: observed.last_exit.clone(),
             message: match (was_up, observed.has_exited()) {
                 (true, _) => "was not running when its node came up".into(),
