@@ -62,7 +62,7 @@ impl fmt::Display for Finding {
             Finding::Held { failed, serving } => write!(
                 f,
                 "v{failed} failed and was not reverted because auto_revert is off: \
-                 v{serving} keeps serving; deploy again or roll back"
+                 only the instances that v{serving} has left serve; deploy again or roll back"
             ),
             Finding::Counts { process, ready, wanted } if ready > wanted => {
                 write!(f, "{process}: {ready} ready, {wanted} wanted")
