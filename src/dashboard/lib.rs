@@ -74,7 +74,8 @@ pub trait Sessions: Send + Sync {
         host: &str,
     ) -> Result<Session, String>;
     fn viewer(&self, request: &Parts, cookie: &str, host: &str) -> Option<Viewer>;
-    async fn log_out(&self, cookie: &str, host: &str);
+    /// Whether the session has ended, so that a copy of its cookie no longer works.
+    async fn log_out(&self, cookie: &str, host: &str) -> bool;
 
     /// The URL that starts a sign-in at the identity provider, if there is one.
     fn provider_url(&self) -> Option<String> {

@@ -57,8 +57,9 @@ impl Sessions for LoopbackSessions {
             .then(|| Viewer { name: self.name.clone(), client: self.client.clone() })
     }
 
-    async fn log_out(&self, cookie: &str, _host: &str) {
+    async fn log_out(&self, cookie: &str, _host: &str) -> bool {
         self.sessions.take(cookie);
+        true
     }
 }
 

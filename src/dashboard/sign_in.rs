@@ -47,9 +47,10 @@ impl Dashboard {
         match (path, request.method == Method::POST) {
             ("login", true) => self.log_in(request, body).await,
             ("logout", true) => {
-                self.sessions.log_out(cookie, host).await;
+                let has_ended = self.sessions.log_out(cookie, host).await;
+                let location = if has_ended { "/ui/login" } else { "/ui/login?unrecorded" };
                 http::with_cookie(
-                    http::json(&json!({"location": "/ui/login"})),
+                    http::json(&json!({"location": location})),
                     request,
                     port,
                     "",
@@ -70,6 +71,11 @@ impl Dashboard {
                 None => http::redirect(super::PREFIX),
             },
             ("logout" | "sign-in/out", _) => http::html(StatusCode::OK, sign_out()),
+            _ if request.uri.query() == Some("unrecorded") => {
+                let notice = "This browser is logged out, but the cluster could not record that. A copy of its \
+                              cookie stays valid until it expires, or until the login or token is removed.";
+                self.login_page(request, StatusCode::OK, notice)
+            }
             _ => self.login_page(request, StatusCode::OK, ""),
         }
     }
@@ -222,11 +228,11 @@ fn invitation(current_name: &str) -> Markup {
 fn welcome(key: &str) -> Markup {
     let content = html! {
         p {
-            "This browser stays logged in for 30 days. After that, after logging out, or on another device, "
+            "This browser stays logged in for up to 30 days, while your role lasts. After that, after logging out, or on another device, "
             "log in with your sign-in key:"
         }
         (copyable(key))
-        p { "Save it in your password manager now. It acts as you, and is not shown again." }
+        p { "Save it in your password manager now. It acts as you, and this page shows it only for a short time." }
         div class="fields" { a class="button primary" href="/ui" { "Open the dashboard" } }
     };
 

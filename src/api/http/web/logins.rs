@@ -161,8 +161,12 @@ impl Api {
             return Ok(Session { cookie: cookie.to_owned(), lifetime, location });
         }
 
-        let (operator, name) =
-            (clock::random_u128(), if name.is_empty() { "guest".to_owned() } else { name });
+        if name.is_empty() {
+            return Err(Fault::Invalid(format!(
+                "this is an invitation: accept it with your name at {PREFIX}/invite"
+            )));
+        }
+        let operator = clock::random_u128();
         self.store.propose(&name, Action::Login { token, secret_hash, operator, name: name.clone() }).await?;
         self.open_session(request, &format!("{operator:032x}"), host, WELCOME_PATH).await
     }
@@ -191,12 +195,14 @@ impl Api {
     }
 
     /// Makes every server and proxy refuse a copy of the cookie.
-    pub(super) async fn end_session(&self, user: &str, change: TenantChange) {
+    pub(super) async fn end_session(&self, user: &str, change: TenantChange) -> bool {
         let proposal = self.store.propose(user, Action::ChangeTenant(change));
         let ended = tokio::time::timeout(LOG_OUT_TIMEOUT, proposal).await;
-        if !matches!(ended, Ok(Ok(_))) {
+        let is_recorded = matches!(ended, Ok(Ok(_)));
+        if !is_recorded {
             tracing::warn!(%user, "could not record a logout; the session stays valid until it expires");
         }
+        is_recorded
     }
 
     /// Writes an audit entry, in the log of `tenant` or else of the user's first one.

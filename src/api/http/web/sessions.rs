@@ -121,13 +121,15 @@ impl Sessions for TokenSessions {
             .then(|| Viewer { name, client: self.api.client_for(principal, request) })
     }
 
-    async fn log_out(&self, cookie: &str, host: &str) {
+    async fn log_out(&self, cookie: &str, host: &str) -> bool {
         if let Some((login, expires_at_ms)) = self.api.login_of_session(cookie, host) {
             let change = TenantChange::EndSession { user: login.id, expires_at_ms };
-            self.api.end_session(&login.label(), change).await;
+            self.api.end_session(&login.label(), change).await
         } else if let Some((token, expires_at_ms)) = self.token_of_session(cookie, host) {
             let change = TenantChange::EndTokenSession { token: token.id.clone(), expires_at_ms };
-            self.api.end_session(&format!("token {}", token.id), change).await;
+            self.api.end_session(&format!("token {}", token.id), change).await
+        } else {
+            true
         }
     }
 
