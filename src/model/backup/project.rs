@@ -5,7 +5,7 @@ use super::Subject;
 use crate::ClusterState;
 use crate::cluster::records::{PROJECT_BACKUP, Record};
 use crate::cluster::settings::SettingChange;
-use crate::ids::{AppKey, Digest};
+use crate::ids::{AppKey, Digest, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,6 +86,12 @@ pub fn path(project: &AppKey, id: &str) -> String {
 }
 
 impl ClusterState {
+    /// The names of the tenant's projects that have backups, including removed ones.
+    pub fn projects_with_backups(&self, tenant: &TenantName) -> BTreeSet<String> {
+        let paths = self.settings_under(&format!("{INDEX}{tenant}/")).map(|(path, _)| path);
+        paths.filter_map(|path| path.rsplit('/').nth(1)).map(str::to_owned).collect()
+    }
+
     /// The newest first.
     pub fn project_backups(&self, project: &AppKey) -> Vec<ProjectBackup> {
         let settings = self.settings_under(&format!("{INDEX}{}", path(project, "")));

@@ -2,12 +2,16 @@
 
 use super::{backups, databases, volumes};
 use crate::pages::{Context, Page};
-use crate::states::{State, Tone};
+use crate::states::{self, State, Tone};
 use crate::widgets::{self, badge, link, prose, section, time};
+use futures_util::future::join_all;
 use maud::{Markup, html};
 use nodectl_model::app::backup::format_period;
 use nodectl_proto::{rpc, v1};
 use std::time::Duration;
+
+/// Each takes a call to its nodes.
+const CHECKED_APPS_MAX: usize = 20;
 
 pub(in crate::pages) async fn render(context: &Context) -> Page {
     let is_administrator = context.identity().is_administrator;
@@ -29,9 +33,42 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
     let is_on = store.is_ok_and(|store| store.is_on);
     let actions = html! { @if is_on { (context.button("Change the store", "backup-store", &[])) } };
 
-    let parts =
-        vec![widgets::heading("Backups", html! {}, actions), description, report(context, true).await];
+    let parts = vec![
+        widgets::heading("Backups", html! {}, actions),
+        description,
+        report(context, true).await,
+        app_warnings(context).await,
+        removed_projects(context).await,
+    ];
     Page::new("Backups", "nodectl backups show", parts)
+}
+
+/// They name the data outside volumes, which no backup has.
+async fn app_warnings(context: &Context) -> Markup {
+    let apps: Vec<&str> = context.apps().iter().filter(|it| !it.is_database).map(states::app_name).collect();
+    let warnings = join_all(apps.iter().take(CHECKED_APPS_MAX).map(|app| context.warnings(app))).await;
+    let mut lines = Vec::new();
+    for (app, warnings) in apps.iter().zip(warnings) {
+        lines.extend(warnings.iter().map(|warning| format!("{app}: {warning}")));
+    }
+    let body = html! {
+        @if apps.len() > CHECKED_APPS_MAX { p class="dim" { "This covers " (CHECKED_APPS_MAX) " apps. The others' pages have theirs." } }
+        (widgets::list(&lines))
+    };
+    html! { @if !lines.is_empty() { (section("Warnings of apps", html! {}, body)) } }
+}
+
+/// Empty without any, or for a viewer of single apps.
+async fn removed_projects(context: &Context) -> Markup {
+    if !context.identity().has_in_whole_tenant(v1::TenantRole::Viewer) {
+        return html! {};
+    }
+    let reply = context.sample(rpc::project_backups::LIST, v1::GetProjectRequest::default()).await;
+    let mut projects = reply.unwrap_or_default().projects;
+    projects.retain(|name| context.apps_of_project(name).is_empty());
+
+    let links = html! { p { @for name in &projects { (link("projects", name)) " " } } };
+    html! { @if !projects.is_empty() { (section("Removed projects with backups", html! {}, links)) } }
 }
 
 /// Says that backups are off, and who can turn them on.
@@ -86,7 +123,7 @@ pub(in crate::pages) async fn report(context: &Context, is_own_page: bool) -> Ma
     let body = html! {
         @if !list.is_on { (off_notice(context)) }
         p {
-            (total - items.len()) " of " (total) " backed up."
+            (total - items.len()) " of " (total) " backed up. Files outside volumes are not."
             @if let Some(at_ms) = oldest_ms { " The least recent volume backup was " (time(at_ms)) "." }
         }
         ul class="attention" { @for (state, subject, problem) in items.iter().take(widgets::ROWS_MAX) {

@@ -53,6 +53,12 @@ impl v1::project_backups_server::ProjectBackups for Api {
     }
 
     async fn list(&self, request: Request<v1::GetProjectRequest>) -> Reply<v1::ListProjectBackupsReply> {
+        if request.get_ref().project.is_empty() {
+            let tenant = auth::tenant(&request.get_ref().tenant)?;
+            let projects = Vec::from_iter(self.view(false).await?.state.projects_with_backups(&tenant));
+            return Ok(Response::new(v1::ListProjectBackupsReply { backups: Vec::new(), projects }));
+        }
+
         let project = project_key(&request.get_ref().tenant, &request.get_ref().project)?;
         let state = self.view(false).await?.state;
         let default = index::choose(&state, &project, "");
@@ -67,6 +73,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
         };
         Ok(Response::new(v1::ListProjectBackupsReply {
             backups: state.project_backups(&project).into_iter().map(view).collect(),
+            projects: Vec::new(),
         }))
     }
 
