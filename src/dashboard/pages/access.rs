@@ -62,8 +62,11 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
         let tenant = grant.map_or("", |grant| grant.tenant.as_str());
         let role = grant.map_or("", |grant| identity::role_name(grant.role()));
         let only = grant.and_then(|grant| grant.app.as_deref()).unwrap_or_default();
+        // The audit log records the user as the request names it. A name that could be an ID might select another.
+        let is_like_id = user.name.contains('#') || user.name.chars().all(|c| c.is_ascii_hexdigit());
+        let is_unique = !is_like_id && users.iter().filter(|other| other.name == user.name).count() == 1;
         let of_user = [
-            ("id", user.id.as_str()),
+            ("id", if is_unique { user.name.as_str() } else { user.id.as_str() }),
             ("name", user.name.as_str()),
             ("tenant", tenant),
             ("role", role),

@@ -119,6 +119,9 @@ fn heading(context: &Context, status: &v1::AppStatus, target: &str) -> Markup {
             @if !status.is_database { (context.button("Scale", "scale", &of_app)) }
             @if is_running { (context.button("Restart", "restart", &[("target", target)])) }
         }
+        @if status.findings.iter().any(|it| it.is_maintenance) {
+            (context.button("End maintenance", "maintenance-off", &of_app))
+        }
         @if states::is_stopped(status) {
             (context.button("Start", "start", &of_app))
         } @else if status.is_database && target == app {
@@ -138,6 +141,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
     let failures = status.findings.iter().filter(|it| it.alert.is_empty()).map(|it| &it.message);
     let all_problems: Vec<String> = failures.chain(&status.problems).cloned().collect();
     let problems = &all_problems[..all_problems.len().min(5)];
+    let warnings = context.warnings(app).await;
     vec![
         html! { @if !problems.is_empty() {
             div class="banner" {
@@ -146,6 +150,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
         } },
         super::source::builds::notices(context, app),
         deploy_warnings(status),
+        html! { @for warning in &warnings { p class="banner" { (widgets::prose(warning)) } } },
         html! { @if status.is_database { p { "This app runs the managed database " (link("databases", app)) "." } } },
         Box::pin(super::source::stacks::notice(context, status)).await,
         super::monitoring::alerts::summary(context, app).await,

@@ -223,6 +223,26 @@ impl Context {
         self.snapshot.status.as_ref().map_or(&[], |status| &status.apps)
     }
 
+    /// The risks that `nodectl status APP` prints. The feed's status of all apps has none.
+    async fn warnings(&self, app: &str) -> Vec<String> {
+        let request = v1::StatusRequest { target: app.to_owned(), stale: true, ..Default::default() };
+        let reply = self.feed.sample(rpc::apps::STATUS.name, encode(request)).await;
+        let status = reply.and_then(|reply| reply.and_then(decode::<v1::StatusReply>).ok());
+        status.into_iter().flat_map(|status| status.apps).flat_map(|app| app.warnings).collect()
+    }
+
+    /// For an administrator, the instances of the tenants other than the open one.
+    async fn other_instances(&self) -> Vec<v1::Instance> {
+        let tenants =
+            self.sample(rpc::tenants::LIST, v1::ListTenantsRequest::default()).await.unwrap_or_default();
+        let others =
+            tenants.tenants.into_iter().filter(|it| it.apps > 0 && it.name != self.identity().tenant);
+        let lists = others
+            .map(|it| self.sample(rpc::apps::LIST, v1::ListAppsRequest { tenant: it.name, stale: true }));
+        let lists = futures_util::future::join_all(lists).await;
+        lists.into_iter().flatten().flat_map(|list| list.apps).flat_map(|app| app.instances).collect()
+    }
+
     /// By id.
     fn nodes(&self) -> BTreeMap<&str, &v1::Node> {
         self.snapshot

@@ -138,8 +138,9 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
 
     let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
     let conditions: Vec<_> = conditions.filter(|it| it.node.as_deref() == Some(name)).collect();
-    let instances: Vec<_> =
-        context.apps().iter().flat_map(|app| &app.instances).filter(|it| it.node_id == node.id).collect();
+    let others = context.other_instances().await;
+    let mut instances: Vec<_> = context.apps().iter().flat_map(|app| &app.instances).chain(&others).collect();
+    instances.retain(|it| it.node_id == node.id);
 
     let reserved = view(context, node).and_then(|view| view.used).unwrap_or_default();
     let heading = widgets::heading(name, facts, actions);

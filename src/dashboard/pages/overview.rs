@@ -24,7 +24,10 @@ pub(super) async fn render(context: &Context) -> Page {
         @if let Some(leader) = context.leader() { span { "leader " (link("nodes", leader)) } }
     };
     let new_app = html! { a class="button primary" href="/ui/new" { "New app" } };
-    let instances = apps.iter().flat_map(|app| &app.instances).collect();
+    let has_zones = (is_administrator || !apps.is_empty()) && !context.has_one_node();
+    let shows_all = has_zones && context.identity().sees_whole_cluster();
+    let others = if shows_all { context.other_instances().await } else { Vec::new() };
+    let instances: Vec<_> = apps.iter().flat_map(|app| &app.instances).chain(&others).collect();
 
     // The steps of a normal start would fill the list.
     let is_routine =
@@ -44,7 +47,7 @@ pub(super) async fn render(context: &Context) -> Page {
         Box::pin(super::monitoring::incidents::recent(context)).await,
         Box::pin(super::dependencies::summary(context)).await,
         html! { @if apps.is_empty() { (super::apps::first_app()) } },
-        html! { @if (is_administrator || !apps.is_empty()) && !context.has_one_node() {
+        html! { @if has_zones {
             (section("Zones", topology::legend(), topology::render(context, instances, is_administrator)))
         } },
         html! { @if !apps.is_empty() { (section("Apps", html! { a href="/ui/apps" { "All apps" } }, app_table)) } },

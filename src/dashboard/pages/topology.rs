@@ -97,6 +97,15 @@ fn marks(node: &v1::Node, instances: &[&v1::Instance], has_marks: bool) -> Marku
     }
 }
 
+fn instance_link(context: &Context, instance: &v1::Instance) -> Markup {
+    let target = states::target(instance);
+    let tenant = instance.app.as_ref().map_or("", |key| key.tenant.as_str());
+    if tenant.is_empty() || tenant == context.identity().tenant {
+        return link("apps", &target);
+    }
+    html! { a href=(crate::scope::url(tenant, &format!("apps/{target}"))) { (tenant) "/" (target) } }
+}
+
 /// The instances that match the filter. If they do not all fit, those in trouble come first.
 pub(super) fn instance_table(context: &Context, instances: &[&v1::Instance]) -> Markup {
     let nodes = context.nodes();
@@ -120,7 +129,7 @@ pub(super) fn instance_table(context: &Context, instances: &[&v1::Instance]) -> 
     let mut rows = listed.into_iter().map(|(state, instance, node)| {
         let observed = instance.observed.clone().unwrap_or_default();
         html! { tr id={ "instance-" (instance.id) } {
-            td { (link("apps", &states::target(instance))) }
+            td { (instance_link(context, instance)) }
             td { (badge(state)) }
             td { "v" (instance.release) }
             td { @if let Some(node) = node { (context.node_link(&node.name)) } }

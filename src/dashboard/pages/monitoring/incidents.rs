@@ -36,19 +36,22 @@ pub(in crate::pages) async fn render(context: &Context, app: &str) -> (String, V
     (format!("nodectl why {app} {}", period.flags()), parts)
 }
 
-/// The newest incidents of the last day. Empty in a tenant without apps.
+/// The newest incidents of the last day. Empty without apps.
 pub(in crate::pages) async fn recent(context: &Context) -> Markup {
-    if context.apps().is_empty() {
+    let all_tenants = context.identity().sees_whole_cluster();
+    let cluster_apps = context.snapshot.cluster.as_ref().map_or(0, |cluster| cluster.apps);
+    if context.apps().is_empty() && !(all_tenants && cluster_apps > 0) {
         return html! {};
     }
 
-    let request = v1::IncidentsRequest { window_ms: DAY.window_ms, brief: true, ..Default::default() };
+    let request =
+        v1::IncidentsRequest { window_ms: DAY.window_ms, brief: true, all_tenants, ..Default::default() };
     let body = match context.sample(rpc::history::INCIDENTS, request).await {
         Ok(reply) if reply.incidents.is_empty() => {
             html! { p class="empty" { "None was recorded in the last 24 hours." } }
         }
         Ok(reply) => html! {
-            ul class="attention" id="incidents" { @for it in reply.incidents.iter().rev().take(RECENT_MAX) { (summary(it)) } }
+            ul class="attention" id="incidents" { @for it in reply.incidents.iter().rev().take(RECENT_MAX) { (summary(it, &context.identity().tenant)) } }
             (widgets::omitted(reply.incidents.len() + reply.omitted as usize, RECENT_MAX))
         },
         Err(error) => widgets::unavailable(&error),
@@ -56,7 +59,8 @@ pub(in crate::pages) async fn recent(context: &Context) -> Markup {
     section("Recent incidents", widgets::hint("nodectl why --since 24h"), body)
 }
 
-fn summary(incident: &v1::Incident) -> Markup {
+/// `tenant` is the open one.
+fn summary(incident: &v1::Incident, tenant: &str) -> Markup {
     let time = incident.period.unwrap_or_default();
     let around = v1::TimePeriod {
         from_ms: time.from_ms.saturating_sub(MARGIN_MS),
@@ -69,7 +73,11 @@ fn summary(incident: &v1::Incident) -> Markup {
         (widgets::badge((tone, symptom)))
         div {
             @if !incident.app.is_empty() {
-                a href=(url(&format!("apps/{}", incident.app), "incidents", around)) { (incident.app) }
+                @let is_own = incident.tenant.is_empty() || incident.tenant == tenant;
+                @let prefix = if is_own { String::new() } else { format!("t/{}/", incident.tenant) };
+                a href=(url(&format!("{prefix}apps/{}", incident.app), "incidents", around)) {
+                    @if !is_own { (incident.tenant) "/" } (incident.app)
+                }
             } @else if !incident.node.is_empty() {
                 a href=(url(&format!("nodes/{}", incident.node), "metrics", around)) { (incident.node) }
             } @else {
