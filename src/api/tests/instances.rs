@@ -300,7 +300,7 @@ async fn exec_waits_in_every_state_of_a_restart_that_stops_first() {
     world.apps().restart(request).await.expect("restarts");
     assert_eq!(wait_s("shop"), Some(5));
     world.plan();
-    assert_eq!(wait_s("shop"), Some(20));
+    assert_eq!(wait_s("shop"), Some(40));
 
     world.report(&instances()[0], Phase::Stopped, false, "");
     assert_eq!(instances().len(), 0);
@@ -308,7 +308,7 @@ async fn exec_waits_in_every_state_of_a_restart_that_stops_first() {
     assert_eq!((wait_s("shop/idle"), wait_s("shop/web.2")), (None, None));
 
     world.plan();
-    assert_eq!(wait_s("shop"), Some(20));
+    assert_eq!(wait_s("shop"), Some(40));
     world.all_ready();
     assert_eq!(wait_s("shop"), None);
 }

@@ -34,6 +34,8 @@ pub struct ContainerOptions {
     pub memory_reservation_bytes: Option<u64>,
     /// `None` unless the limit has its default value, and in releases from before feature level 5.
     pub memory_origin: Option<super::memory::Origin>,
+    /// `None` unless a process without a port has the default `stop.grace`, or states ten seconds.
+    pub grace_origin: Option<super::memory::Origin>,
     /// A job or release command has `mount_volumes = false`.
     pub skips_volumes: bool,
     /// Only in the copy of a release that a node gets, never in a stored one.

@@ -9,7 +9,7 @@ pub const DEFAULT_LIMIT_BYTES: u64 = 256_000_000;
 /// About what a small web process uses when idle.
 pub const DEFAULT_RESERVATION_BYTES: u64 = 64_000_000;
 
-/// The source of a limit that has the default value.
+/// The source of a limit or a grace period that has a default value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     /// Set by the manifest parser.

@@ -16,6 +16,7 @@ pub mod environment;
 pub mod files;
 pub(crate) mod former_name;
 pub mod front_page;
+pub mod grace;
 pub mod job;
 pub mod layer_files;
 pub mod membership;

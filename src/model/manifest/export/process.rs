@@ -67,7 +67,7 @@ pub(super) fn inheritable(process: &ProcessSpec) -> Table {
 
     let mut stop = Table::default();
     stop.put_some("signal", process.stop.signal.map(signal::name));
-    stop.put_unless("grace", process.stop.grace, ProcessSpec::default().stop.grace);
+    stop.put_some("grace", process.stated_grace());
     if let Some(hook) = &process.stop.pre_stop {
         stop.put("pre_stop", Value::texts(&hook.command));
         stop.put_unless("pre_stop_timeout", hook.timeout, PreStop::DEFAULT_TIMEOUT);

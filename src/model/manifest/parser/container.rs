@@ -28,6 +28,8 @@ macro_rules! container_keys {
                 image_health: false,
                 // Set by the `memory` key.
                 memory_origin: None,
+                // Set by the `stop` key.
+                grace_origin: None,
                 // Set by a task's `mount_volumes` key.
                 skips_volumes: false,
                 guest: None,

@@ -421,7 +421,7 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
         "secrets" => secret_files, "cpu" => cpu_milli, "cpu_max" => cpu_max_milli, "memory" => memory_bytes,
         "pids" => pids_max, "stop" => stop, "userns" => user_namespace, "read_only" => read_only_root,
         "volumes" => mounts, "where" => placement.constraints, "pool" => placement.pool,
-        "priority" => priority, "memory" => container.memory_origin
+        "priority" => priority, "memory" => container.memory_origin, "stop" => container.grace_origin
     );
     container::override_for_job(section, &mut spec.container, own.container);
     spec.container.skips_volumes = super::rollout::release::skips_volumes(section);

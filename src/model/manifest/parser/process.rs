@@ -169,6 +169,9 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
             field.section(format!("{location} stop"), "{ signal = \"TERM\", grace = \"10s\" }")
     {
         spec.stop = read_stop(&stop, spec.placement.exclusive);
+        if stop.get("grace").is_some() && spec.stated_grace().is_none() {
+            spec.container.grace_origin = Some(crate::app::memory::Origin::Stated);
+        }
     }
 
     if let Some(env) = section.get("env").and_then(|field| field.env(format!("{location} env"))) {

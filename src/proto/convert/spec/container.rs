@@ -30,6 +30,7 @@ impl From<&ContainerOptions> for v1::ContainerOptions {
             restart_retries: options.restart.retries(),
             memory_reservation_bytes: options.memory_reservation_bytes,
             is_memory_defaulted: options.memory_origin.map(|origin| origin == Origin::Default),
+            is_grace_defaulted: options.grace_origin.map(|origin| origin == Origin::Default),
             skips_volumes: options.skips_volumes,
             guest: options.guest.clone().map(|Guest { owner, withheld_paths, refusal }| v1::VolumeGuest {
                 owner: owner.to_string(),
@@ -57,9 +58,8 @@ impl From<v1::ContainerOptions> for ContainerOptions {
             public_udp: wire.public_udp.iter().filter_map(ports_from_wire).collect(),
             restart: wire.restart_retries.map_or(Restart::Always, |retries| Restart::OnFailure { retries }),
             memory_reservation_bytes: wire.memory_reservation_bytes,
-            memory_origin: wire
-                .is_memory_defaulted
-                .map(|is_default| if is_default { Origin::Default } else { Origin::Stated }),
+            memory_origin: wire.is_memory_defaulted.map(origin_from_wire),
+            grace_origin: wire.is_grace_defaulted.map(origin_from_wire),
             skips_volumes: wire.skips_volumes,
             guest: wire.guest.and_then(guest_from_wire),
         }
@@ -74,6 +74,10 @@ pub(in crate::convert) fn checked(wire: v1::ContainerOptions) -> Result<Containe
         return Err(Error::new("public_udp", "has a port above 65535"));
     }
     Ok(wire.into())
+}
+
+fn origin_from_wire(is_default: bool) -> Origin {
+    if is_default { Origin::Default } else { Origin::Stated }
 }
 
 fn guest_from_wire(wire: v1::VolumeGuest) -> Option<Guest> {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// After this, a command runs in the instance that a restart is replacing, or fails if none could be placed.
 const SCHEDULER_WAIT: Duration = Duration::from_secs(5);
 /// Covers the default grace period of an instance that has to stop before the next one starts.
-const STOP_FIRST_WAIT: Duration = Duration::from_secs(20);
+const STOP_FIRST_WAIT: Duration = Duration::from_secs(40);
 
 impl Api {
     /// Returns the state once the target has an instance that no restart is about to stop, or after a timeout.

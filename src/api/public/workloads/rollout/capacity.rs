@@ -7,7 +7,7 @@ use crate::public::edits::keep::SpecFrom;
 use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, AppSpec, ProcessSpec, memory};
+use nodectl_model::app::{App, AppSpec, ProcessSpec, grace, memory};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, Digest, ProcessName};
 use nodectl_model::resources::{Bytes, Cpu, Resources};
@@ -15,9 +15,9 @@ use nodectl_scheduler::simulate::{all_back, blocked_restarts};
 use nodectl_scheduler::{Remedy, Unplaced};
 use std::sync::Arc;
 
-/// Applies the default memory reservation to a complete spec. Only a manifest tells whether an older release stated
-/// its limit, and the new default alone is no reason to restart an app.
-pub(in crate::public::workloads) fn reserve_memory(
+/// Applies the default memory reservation and grace period to a complete spec. Only a manifest tells whether an older
+/// release stated its values, and a new default alone is no reason to restart an app.
+pub(in crate::public::workloads) fn apply_defaults(
     state: &ClusterState,
     key: &AppKey,
     spec: &mut AppSpec,
@@ -25,11 +25,16 @@ pub(in crate::public::workloads) fn reserve_memory(
     from: SpecFrom,
 ) {
     memory::apply_defaults(spec);
+    grace::apply_defaults(spec, state.feature_level);
     let Some(base) = state.app(key).and_then(|app| target::base_of(state, app)) else { return };
 
     let mut as_before = spec.clone();
     memory::keep_old_reservations(&mut as_before, &base.spec);
-    if !matches!(from, SpecFrom::Manifest { .. }) || content_hash(image, &as_before) == base.hash {
+    grace::keep_old_periods(&mut as_before, &base.spec);
+    // A change of routes alone restarts nothing either.
+    let with_old_routes = AppSpec { routes: base.spec.routes.clone(), ..as_before.clone() };
+    let is_unchanged = content_hash(image, &with_old_routes) == content_hash(&base.image, &base.spec);
+    if !matches!(from, SpecFrom::Manifest { .. }) || is_unchanged {
         *spec = as_before;
     }
 }

@@ -334,7 +334,7 @@ impl Api {
         if let Some((given, base)) = patched {
             patch::keep_secret_versions(given, base, &mut configured.spec);
         }
-        capacity::reserve_memory(&state, &app, &mut configured.spec, &record.digest, from);
+        capacity::apply_defaults(&state, &app, &mut configured.spec, &record.digest, from);
         if from == SpecFrom::Edit
             && let Some(spec) =
                 route_change::without_pending_config(&state, &app, &record.digest, &configured.spec)
