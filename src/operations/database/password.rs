@@ -15,8 +15,10 @@ use crate::{Effect, Error};
 use nodectl_model::ClusterState;
 use nodectl_model::app::DeploymentStatus;
 use nodectl_model::app::secret::SecretId;
+use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::{Credential, Database};
 use nodectl_model::ids::AppKey;
+use nodectl_model::instance::{Desired, Phase};
 use nodectl_model::operation::{self, DatabasePassword, Plan, Step};
 use nodectl_model::task::{self, job};
 use std::collections::BTreeSet;
@@ -79,6 +81,9 @@ pub(crate) fn next(attempt: &mut Attempt, mut plan: DatabasePassword, step: Step
                     return Ok(progress);
                 }
             }
+            if let Some(instance) = stopping_instance(&attempt.state, &apps) {
+                return waiting(format!("{instance} is stopping, and may still use the previous login"));
+            }
             return match work_with_outdated_login(attempt, &apps) {
                 Some(work) => {
                     waiting(format!("{work} still uses the previous login: wait for it, or cancel it"))
@@ -128,6 +133,17 @@ fn has_rolled_out(attempt: &Attempt, key: &AppKey) -> bool {
     let mut deployments = attempt.state.deployments_of(key);
     attempt.state.app(key).is_none_or(|app| app.stopped)
         || deployments.any(|it| Some(it.id.0) == own && it.status == DeploymentStatus::Done)
+}
+
+/// Names an instance that may be finishing a task within its grace period. One on a lost node may never report its end.
+fn stopping_instance(state: &ClusterState, apps: &[AppKey]) -> Option<String> {
+    let mut instances = apps.iter().flat_map(|app| state.instances_of(app));
+    let stopping = instances.find(|instance| {
+        instance.desired == Desired::Stop
+            && instance.observed.phase != Phase::Stopped
+            && state.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up)
+    });
+    stopping.map(|instance| instance.name())
 }
 
 /// Names a job's run or a one-off command that began before its app's rollout ended. The next step revokes its login.
