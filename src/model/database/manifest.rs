@@ -71,12 +71,18 @@ impl Size {
 }
 
 impl ClusterState {
-    /// The spec of [`app_spec`] with its secrets pinned. No config is merged into it.
+    /// The spec of [`app_spec`] with its secrets pinned. No config is merged into it. It keeps the limits of the
+    /// `previous` spec that ran the same data.
     ///
     /// # Errors
     /// One of the database's secrets does not exist.
-    pub fn database_spec(&self, database: &Database, size: Size) -> Result<AppSpec, Rejection> {
-        let mut spec = app_spec(database, size);
+    pub fn database_spec(
+        &self,
+        database: &Database,
+        size: Size,
+        previous: Option<&AppSpec>,
+    ) -> Result<AppSpec, Rejection> {
+        let mut spec = app_spec(database, size, previous);
         self.pin_secrets(&database.key.tenant, &mut spec).map_err(|name| {
             Rejection::Conflict(format!("the secret {name} of database {} does not exist", database.key))
         })?;
@@ -95,7 +101,8 @@ impl ProcessSpec {
 }
 
 /// The count is always 1. The members are set by scaling the app, so that adding some restarts none.
-pub fn app_spec(database: &Database, size: Size) -> AppSpec {
+pub fn app_spec(database: &Database, size: Size, previous: Option<&AppSpec>) -> AppSpec {
+    let previous = previous.and_then(|spec| spec.processes.get(&database.engine.process()));
     let engine = database.engine;
     let common = ProcessSpec {
         cpu_milli: size.cpu_milli,
@@ -108,8 +115,8 @@ pub fn app_spec(database: &Database, size: Size) -> AppSpec {
         ..ProcessSpec::default()
     };
     let process = match engine {
-        Engine::Postgres => postgres_process(database, common),
-        Engine::Valkey => valkey_process(database, common),
+        Engine::Postgres => postgres_process(database, common, previous),
+        Engine::Valkey => valkey_process(database, common, previous),
     };
 
     AppSpec {
@@ -132,11 +139,12 @@ pub fn app_spec(database: &Database, size: Size) -> AppSpec {
     }
 }
 
-fn postgres_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
+fn postgres_process(database: &Database, common: ProcessSpec, previous: Option<&ProcessSpec>) -> ProcessSpec {
     let file =
         |name: &str, credential| SecretFile { mode: Some(0o400), ..secret_file(database, name, credential) };
+    let previous = previous.and_then(|process| process.env.get(SETTINGS_VARIABLE)).map(String::as_str);
     let mut env = BTreeMap::from([
-        (SETTINGS_VARIABLE.to_owned(), settings::postgres(common.memory_bytes)),
+        (SETTINGS_VARIABLE.to_owned(), settings::postgres(common.memory_bytes, previous)),
         ("PGDATA".to_owned(), format!("{}/{}", layout::MOUNT, layout::DATA_DIR)),
     ]);
     env.extend(database.is_temporary().then(|| (CONFINED_VARIABLE.to_owned(), "1".to_owned())));
@@ -181,11 +189,13 @@ fn postgres_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
 }
 
 /// Every write is synced before its reply, and a full database refuses writes instead of dropping keys.
-fn valkey_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
+fn valkey_process(database: &Database, common: ProcessSpec, previous: Option<&ProcessSpec>) -> ProcessSpec {
+    let words = previous.iter().flat_map(|process| process.command.iter().flatten());
+    let previous_limit = words.skip_while(|word| *word != "--maxmemory").nth(1);
     let command = format!(
         "valkey-server {SECRETS_DIR}/{VALKEY_CONFIG_FILE} --dir {VALKEY_DATA_DIR} --appendonly yes \
          --appendfsync always --maxmemory {} --maxmemory-policy noeviction",
-        settings::valkey_data_bytes(common.memory_bytes)
+        settings::valkey_data_bytes(common.memory_bytes, previous_limit.and_then(|limit| limit.parse().ok()))
     );
     let mut command: Vec<String> = command.split(' ').map(str::to_owned).collect();
     // The log has all the data, so periodic snapshots would only cost memory and disk.

@@ -468,6 +468,7 @@ pub(crate) fn new_fork(
         cpu_milli: None,
         origin: Origin::Copy(Source { is_filled: is_empty, ..source }),
         like: state.base_release(app).cloned(),
+        predecessor: None,
     })
 }
 
@@ -518,6 +519,7 @@ pub(super) fn new_restore(
         cpu_milli: like.is_none().then_some(saved.size.cpu_milli),
         origin: Origin::Copy(Source { store: survey.source.clone(), ..source }),
         like,
+        predecessor: None,
     })
 }
 

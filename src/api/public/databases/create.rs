@@ -32,6 +32,8 @@ pub(crate) struct NewDatabase {
     pub origin: Origin,
     /// The release of another database, which supplies the default image and size.
     pub like: Option<Arc<Release>>,
+    /// The release of a database that this one takes the place of. It supplies the limits if `like` is unset.
+    pub predecessor: Option<Arc<Release>>,
 }
 
 impl Api {
@@ -73,13 +75,13 @@ impl Api {
                 );
                 let database = Database { skipped_slots: new.skipped_slots(&state), ..database };
                 let mut action =
-                    self.creation(&state, &database, new.size(), members, &image, replaces.as_deref())?;
+                    self.creation(&state, &database, &new, members, &image, replaces.as_deref())?;
                 let hint = "choose less with --memory, or see the free capacity in `nodectl node ls`";
                 capacity::check_capacity(&state, &new.key, &action, hint).await?;
                 if matches!(&new.origin, Origin::Copy(source) if !source.is_filled) {
                     // A copy gets its members together with its data, but they must fit into the quota now.
                     self.apply_to_copy(&mut state.clone(), action)?;
-                    action = self.creation(&state, &database, new.size(), 0, &image, replaces.as_deref())?;
+                    action = self.creation(&state, &database, &new, 0, &image, replaces.as_deref())?;
                 }
 
                 match self.store.propose(&self.by(), action).await {
@@ -109,7 +111,7 @@ impl Api {
         let database =
             Database::new(new.key.clone(), id, new.engine, image.version.major, members, new.origin.clone());
 
-        let action = self.creation(state, &database, new.size(), members, &image, None)?;
+        let action = self.creation(state, &database, new, members, &image, None)?;
         capacity::check_capacity(state, &new.key, &action, "`nodectl node ls` shows the free capacity")
             .await?;
         Ok(action)
@@ -119,7 +121,7 @@ impl Api {
         &self,
         state: &ClusterState,
         database: &Database,
-        size: Size,
+        new: &NewDatabase,
         instances: u32,
         image: &EngineImage,
         replaces: Option<&Database>,
@@ -146,7 +148,8 @@ impl Api {
             }
         }
 
-        let spec = image.spec(&after, database, size)?;
+        let original = new.like.as_ref().or(new.predecessor.as_ref()).map(|release| &*release.spec);
+        let spec = image.spec(&after, database, new.size(), original)?;
         steps.push(image.deploy(&after, database, spec));
         steps.push(release::scale(database, instances));
         Ok(Change::Create(Box::new(database.clone())).of(&database.key, steps))
@@ -164,6 +167,7 @@ impl NewDatabase {
             cpu_milli: request.cpu_milli,
             origin: if request.reuse_volumes { Origin::Volumes } else { Origin::Empty },
             like: None,
+            predecessor: None,
         })
     }
 

@@ -44,10 +44,16 @@ impl Api {
 
 impl EngineImage {
     /// The spec of the database's app with this image.
-    pub fn spec(&self, state: &ClusterState, database: &Database, size: Size) -> Result<AppSpec, Fault> {
+    pub fn spec(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        size: Size,
+        previous: Option<&AppSpec>,
+    ) -> Result<AppSpec, Fault> {
         size.check(database.engine)?;
         check_platform(state, &self.name, &self.record)?;
-        Ok(AppSpec { images: self.record.by_platform(), ..state.database_spec(database, size)? })
+        Ok(AppSpec { images: self.record.by_platform(), ..state.database_spec(database, size, previous)? })
     }
 
     /// Supersedes a running rollout, which may be stuck on the very setting that this one changes.

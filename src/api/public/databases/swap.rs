@@ -34,7 +34,7 @@ impl Api {
         let size = Size::of(&base.spec).unwrap_or_else(|| Size::default_of(data.engine));
 
         // A rollout could be reverted to an image that cannot read the data. A stopped app has no rollout.
-        let mut deploy = image.deploy(state, name, image.spec(state, name, size)?);
+        let mut deploy = image.deploy(state, name, image.spec(state, name, size, Some(&*base.spec))?);
         if let Action::Deploy { spec, .. } = &mut deploy
             && let Some(basis) = &mut Arc::make_mut(spec).basis
         {

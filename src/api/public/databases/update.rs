@@ -7,10 +7,10 @@ use crate::public::workloads::rollout::deploy::content_hash;
 use crate::{Api, Fault, Progress, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
-use nodectl_model::app::Release;
+use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Reply};
-use nodectl_model::database::manifest::Size;
+use nodectl_model::database::manifest::{SETTINGS_VARIABLE, Size};
 use nodectl_model::database::members::REGROWTH_PREFIX;
 use nodectl_model::database::{Change, Database, Engine};
 use nodectl_model::ids::AppKey;
@@ -83,7 +83,7 @@ impl Api {
                 cpu_milli: request.cpu_milli.unwrap_or(current.cpu_milli),
             };
             let image = self.next_database_image(&database, base, request.image.as_deref()).await?;
-            let spec = image.spec(state, &database, size)?;
+            let spec = image.spec(state, &database, size, Some(&*base.spec))?;
 
             // Adding members restarts none, even if this version would build another spec.
             let is_new = content_hash(&image.record.digest, &spec) != base.hash
@@ -94,6 +94,7 @@ impl Api {
                 notes.extend(
                     (members == 1).then(|| format!("{key} is unavailable while its member restarts")),
                 );
+                notes.extend(lowered_connection_limit(&base.spec, &spec));
                 steps.push(image.deploy(state, &database, spec));
             }
             if members != database.members {
@@ -161,4 +162,16 @@ impl Api {
         }
         Ok(next)
     }
+}
+
+/// A warning if the default of `max_connections` falls with the memory.
+fn lowered_connection_limit(old: &AppSpec, new: &AppSpec) -> Option<String> {
+    let limit = |spec: &AppSpec| {
+        let settings = spec.processes.values().next()?.env.get(SETTINGS_VARIABLE)?;
+        settings.lines().find_map(|line| line.strip_prefix("max_connections = ")?.parse::<u32>().ok())
+    };
+    let (old, new) = limit(old).zip(limit(new))?;
+    (new < old).then(|| {
+        format!("warning: with less memory, the default of max_connections falls from {old} to {new}")
+    })
 }

@@ -168,7 +168,7 @@ impl Operations {
         for credential in database.engine.credentials() {
             draft.add(apps::set_secret(&draft.state, secret_id(database, *credential), password))?;
         }
-        let spec = draft.state.database_spec(database, SIZE)?;
+        let spec = draft.state.database_spec(database, SIZE, None)?;
         draft.steps.push(apps::deploy(&database.key, apps::image(self.new_id()), spec));
         let counts = [(database.engine.process(), u32::from(database.pending_source().is_none()))].into();
         draft.steps.push(Action::Scale { app: database.key.clone(), counts });
@@ -229,7 +229,12 @@ fn swap(state: &ClusterState, old: &Database, new: &Database) -> Result<Action, 
     let mut steps = Vec::new();
     for (name, data) in [(old, new), (new, old)] {
         let image = apps::image_of(state, &data.key).expect("a held database exists");
-        steps.push(apps::deploy_without_start(state, &name.key, image, state.database_spec(name, SIZE)?));
+        steps.push(apps::deploy_without_start(
+            state,
+            &name.key,
+            image,
+            state.database_spec(name, SIZE, None)?,
+        ));
     }
     Ok(Change::Swap { other: new.key.app.clone(), other_id: new.id.clone() }.of(&old.key, steps))
 }
