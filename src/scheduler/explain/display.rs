@@ -139,7 +139,12 @@ impl fmt::Display for Standing {
             }
         }
 
-        write!(f, "; cause: {}", self.cause)?;
+        // The reason for a placement says nothing about a later failure.
+        if self.desired == Desired::Stop {
+            write!(f, "; cause: {}", self.cause)?;
+        } else if !self.node_is_down && (self.ready || self.phase == Phase::Pending) {
+            write!(f, "; reason for its placement: {}", self.cause)?;
+        }
         if self.failures > 0 && !self.log_tail.is_empty() {
             write!(f, "; its last lines:\n{}", self.log_tail.join("\n"))?;
         }

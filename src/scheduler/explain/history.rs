@@ -13,7 +13,6 @@ pub(super) fn findings(state: &ClusterState, subject: &Subject, now: Timestamp) 
     lines.extend(absent_nodes(state, subject));
     if let Some(app) = app_of(subject) {
         lines.extend(failed_uptests(state, app, subject, now));
-        lines.extend(failed_deploys(state, app));
     }
     lines.into_iter().map(Finding::History).collect()
 }
@@ -71,20 +70,6 @@ fn absent_nodes(state: &ClusterState, subject: &Subject) -> Vec<String> {
         Some(format!("{} {reason}", node.name))
     })
     .collect()
-}
-
-/// Describes the nodes avoided after failed deploys. `None` if there is no other node to try.
-fn failed_deploys(state: &ClusterState, app: &AppKey) -> Option<String> {
-    let failed = state.nodes_of_failed_deploys(app);
-    let names: Vec<&str> = failed.iter().filter_map(|id| Some(state.nodes.get(id)?.name.as_str())).collect();
-    let has_other =
-        || state.nodes.values().any(|node| node.accepts_instances() && !failed.contains(&node.id));
-    (!names.is_empty() && has_other()).then(|| {
-        format!(
-            "deploys of {app} start on another node than {}, where the last ones failed",
-            names.join(", ")
-        )
-    })
 }
 
 fn failed_uptests(state: &ClusterState, app: &AppKey, subject: &Subject, now: Timestamp) -> Vec<String> {
