@@ -12,6 +12,7 @@
 //!       └ exit record, empty control group, gone; its mounts went with its last process
 //! ```
 
+mod background;
 mod create;
 mod lease;
 mod maker;

@@ -428,8 +428,7 @@ impl Shim {
         let is_first_stop = self.kill_at.is_none() && !self.killed;
         if is_first_stop && !grace.is_zero() && signal != libc::SIGKILL && !signals_every_process(&self.order)
         {
-            self.delivery =
-                Delivery::begin(|| self.pids(), self.created.pid, self.order.options.init, signal);
+            self.delivery = Delivery::begin(|| self.pids(), self.created.pid, &self.order, signal, grace);
         }
         if self.delivery.is_none() {
             let _ = self.signal(signal, false);

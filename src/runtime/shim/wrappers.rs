@@ -1,4 +1,4 @@
-//! Delivers the stop signal to a server that runs below *wrappers*: shells and package managers.
+//! Delivers the stop signal to a server that runs below *wrappers*: shells, package managers and `su`.
 //!
 //! ```text
 //!   npm start ─► sh -c "node app.js" ─► node app.js
@@ -8,23 +8,29 @@
 //! Wrappers are suspended, so that they neither repeat the signal nor go on to their next command. A shell with a trap
 //! for the signal is no wrapper, and like any other supervisor stops its children itself. bash also catches the signal
 //! for a trap on `EXIT`. Unless its script stops processes, it is a wrapper that gets the signal last, and runs the trap.
+//!
+//! A worker in the [background](super::background) of a server gets the signal too. The exit of PID 1 would kill it, so a
+//! first process that listens, and whose requests have ended, gets the signal after the worker has exited.
 
+use super::background;
+use crate::launch::ContainerConfig;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, PidfdFlags};
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "ksh", "mksh", "zsh"];
 const PACKAGE_MANAGERS: [&str; 4] = ["npm", "npx", "pnpm", "yarn"];
+/// `su` kills its child two seconds after the signal, and none of them gets it past a shell.
+const USER_SWITCHERS: [&str; 3] = ["su", "runuser", "sudo"];
 /// They pass the signal to their one child, which is enough unless that is a wrapper.
-const INITS: [&str; 4] = ["tini", "tini-static", "docker-init", "catatonit"];
+const INITS: [&str; 5] = ["tini", "tini-static", "docker-init", "catatonit", "dumb-init"];
 /// The time for the rest of a pipeline to reach the end of its input, before it gets the signal too.
 const READERS_TIME: Duration = Duration::from_secs(2);
-const SCRIPT_BYTES_MAX: u64 = 256 << 10;
 
 /// A stop whose wrappers are suspended. The container is done once the signalled processes have exited.
 pub(super) struct Delivery {
@@ -36,7 +42,7 @@ pub(super) struct Delivery {
     cleaners: Vec<Running>,
     /// The last of `cleaners` has been resumed.
     is_cleaning: bool,
-    /// Set from the servers' exit until the readers are signalled.
+    /// Set from the servers' exit until the readers are signalled. For a first process, it is set from the start.
     pub signal_readers_at: Option<Instant>,
 }
 
@@ -58,6 +64,10 @@ struct Process {
     stdout: PathBuf,
     /// It catches the signal only to run a trap on `EXIT` that stops nothing.
     only_cleans_up: bool,
+    /// The start command runs its program in the background, and it serves no other process.
+    is_background_worker: bool,
+    /// Known only if the start command has a background job.
+    listens: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -69,11 +79,19 @@ struct Plan {
 }
 
 impl Delivery {
-    /// `None` if the container's `first` process should get the signal itself. `is_init` says that it is nodectl's init.
-    pub fn begin(pids: impl Fn() -> Vec<i32>, first: i32, is_init: bool, signal: i32) -> Option<Self> {
+    /// `None` if the container's `first` process should get the signal itself.
+    pub fn begin(
+        pids: impl Fn() -> Vec<i32>,
+        first: i32,
+        order: &ContainerConfig,
+        signal: i32,
+        grace: Duration,
+    ) -> Option<Self> {
+        let jobs = background::programs(order, first);
         let suspend_wrappers = || {
-            let processes: Vec<Process> = pids().into_iter().filter_map(Process::read).collect();
-            let plan = plan(&processes, first, is_init, signal)?;
+            let processes: Vec<Process> =
+                pids().into_iter().filter_map(|pid| Process::read(pid, &jobs)).collect();
+            let plan = plan(&processes, first, order.options.init, signal)?;
             plan.wrappers.iter().for_each(|pid| send(*pid, libc::SIGSTOP));
             Some(plan)
         };
@@ -84,7 +102,11 @@ impl Delivery {
         let open = |pids: Vec<i32>| pids.into_iter().filter_map(Running::open).collect::<Vec<_>>();
         let servers = open(plan.servers);
         servers.iter().for_each(|server| send(server.pid, signal));
-        let signal_readers_at = servers.is_empty().then(Instant::now);
+        let signal_readers_at = match servers.is_empty() {
+            true => Some(Instant::now()),
+            // The worker may ignore the signal.
+            false => plan.readers.contains(&first).then(|| Instant::now() + grace - grace / 10),
+        };
         let readers = open(plan.readers);
         Some(Self {
             signal,
@@ -109,7 +131,9 @@ impl Delivery {
         self.readers.retain(|reader| !reader.has_exited());
 
         if had_servers && self.servers.is_empty() {
-            self.signal_readers_at = Some(Instant::now() + READERS_TIME);
+            let is_first_waiting = self.signal_readers_at.is_some();
+            let delay = if is_first_waiting { Duration::ZERO } else { READERS_TIME };
+            self.signal_readers_at = Some(Instant::now() + delay);
         }
         if self.signal_readers_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.readers.iter().for_each(|reader| send(reader.pid, self.signal));
@@ -143,13 +167,14 @@ impl Running {
     }
 }
 
-/// Walks down from the first process, through wrappers and inits. `None` if it meets no wrapper.
+/// Walks down from the first process, through wrappers and inits. `None` if it meets no wrapper or background worker.
 fn plan(processes: &[Process], first: i32, is_init: bool, signal: i32) -> Option<Plan> {
     let mut plan = Plan::default();
     let mut has_wrapper = false;
+    let mut found_workers = Vec::new();
     let mut pending = vec![processes.iter().find(|process| process.pid == first)?];
     while let Some(process) = pending.pop() {
-        let is_init = (is_init && process.pid == first) || INITS.contains(&process.program());
+        let is_init = (is_init && process.pid == first) || process.is_init();
         let is_reader = |writer: &Process| {
             writer.parent == process.parent && writer.pid != process.pid && writer.stdout == process.stdin
         };
@@ -162,15 +187,27 @@ fn plan(processes: &[Process], first: i32, is_init: bool, signal: i32) -> Option
             plan.cleaners.extend(process.only_cleans_up.then_some(process.pid));
             pending.extend(processes.iter().filter(|child| child.parent == process.pid));
         } else {
-            plan.servers.push(process.pid);
+            // A shell with a trap stops its own jobs, and so does a worker its own children.
+            let is_unaware = !SHELLS.contains(&process.program()) && !found_workers.contains(&process.pid);
+            let is_worker =
+                |child: &&Process| is_unaware && child.parent == process.pid && child.is_background_worker;
+            let workers: Vec<&Process> = processes.iter().filter(is_worker).collect();
+            if process.pid == first && process.listens && !workers.is_empty() {
+                plan.readers.push(process.pid);
+            } else {
+                plan.servers.push(process.pid);
+            }
+            has_wrapper |= !workers.is_empty();
+            found_workers.extend(workers.iter().map(|worker| worker.pid));
+            pending.extend(workers);
         }
     }
     has_wrapper.then_some(plan)
 }
 
 impl Process {
-    /// `None` if it has exited.
-    fn read(pid: i32) -> Option<Self> {
+    /// `None` if it has exited. `jobs` are the programs that the start command runs in the background.
+    fn read(pid: i32, jobs: &BTreeSet<String>) -> Option<Self> {
         let directory = PathBuf::from(format!("/proc/{pid}"));
         let status = fs::read(directory.join("status")).ok()?;
         let status = String::from_utf8_lossy(&status);
@@ -187,7 +224,13 @@ impl Process {
             stdin: fs::read_link(directory.join("fd/0")).unwrap_or_default(),
             stdout: fs::read_link(directory.join("fd/1")).unwrap_or_default(),
             only_cleans_up: false,
+            is_background_worker: false,
+            listens: !jobs.is_empty() && background::listens(pid),
         };
+
+        // A helper that listens, such as a database proxy, must outlast the server.
+        process.is_background_worker =
+            !process.listens && process.runs_any(jobs, || background::has_executed(pid));
 
         // For a trap on EXIT, bash catches every fatal signal. Only the text tells whether one has its own trap too.
         if SHELLS.contains(&process.program()) && process.caught_signals & (1 << (libc::SIGSEGV - 1)) != 0 {
@@ -202,8 +245,25 @@ impl Process {
         let name = |index: usize| Path::new(self.arguments.get(index)?).file_name()?.to_str();
         match name(0) {
             Some("node") => name(1).map_or("node", |script| script.split('.').next().unwrap_or(script)),
-            other => other.unwrap_or_default(),
+            // The name of a login shell begins with a hyphen.
+            other => other.unwrap_or_default().trim_start_matches('-'),
         }
+    }
+
+    /// A shell that has only forked is a subshell, whose arguments are those of the whole script.
+    fn runs_any(&self, programs: &BTreeSet<String>, has_executed: impl Fn() -> bool) -> bool {
+        if programs.is_empty() || !has_executed() {
+            return !programs.is_empty() && SHELLS.contains(&self.program());
+        }
+        // An interpreter comes first, and a title may be longer, as in `[celeryd:`.
+        let mut words = self.arguments.iter().take(3);
+        words.any(|word| programs.iter().any(|program| word.contains(program.as_str())))
+    }
+
+    /// dumb-init must stay in the path of a signal that it rewrites.
+    fn is_init(&self) -> bool {
+        let mut options = self.arguments.iter().skip(1).take_while(|word| word.starts_with('-'));
+        INITS.contains(&self.program()) && !options.any(|word| word == "-r" || word.starts_with("--rewrite"))
     }
 
     fn is_wrapper(&self, signal: i32) -> bool {
@@ -216,7 +276,9 @@ impl Process {
         let has_trap =
             self.caught_signals & bit(trapped) != 0 || self.ignored_signals & bit(libc::SIGTERM) != 0;
         let is_supervisor = has_trap && !self.only_cleans_up;
-        PACKAGE_MANAGERS.contains(&self.program()) || (SHELLS.contains(&self.program()) && !is_supervisor)
+        PACKAGE_MANAGERS.contains(&self.program())
+            || USER_SWITCHERS.contains(&self.program())
+            || (SHELLS.contains(&self.program()) && !is_supervisor)
     }
 }
 
@@ -225,12 +287,7 @@ fn read_script(process: &Path) -> Option<String> {
     // Pinned first, because opening a pipe or a device could block the shim.
     let pinned =
         rustix::fs::open(process.join("fd/255"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let path = crate::host::sys::fd_path(&pinned);
-    let file = path.is_file().then(|| fs::File::open(&path).ok())??;
-
-    let mut text = Vec::new();
-    file.take(SCRIPT_BYTES_MAX).read_to_end(&mut text).ok()?;
-    Some(String::from_utf8_lossy(&text).into_owned())
+    background::read_pinned(&pinned)
 }
 
 /// Whether a script sets a trap on `EXIT`, and shows no sign of handling signals or stopping its children.
@@ -274,7 +331,12 @@ mod tests {
 
     #[test]
     fn signal_goes_to_the_first_process_that_is_no_wrapper() {
-        let cases: [(&[&str], Option<i32>); 9] = [
+        let cases: [(&[&str], Option<i32>); 14] = [
+            (&["!/usr/bin/dumb-init --", "sh -c", "!celery"], Some(3)),
+            (&["!dumb-init --rewrite 15:3", "sh -c", "!nginx"], None),
+            (&["!dumb-init", "!celery"], None),
+            (&["!su app -c", "!celery"], Some(2)),
+            (&["!su - app", "-bash -c", "!celery"], Some(3)),
             (&["/bin/sh -c", "!gunicorn", "!gunicorn"], Some(2)),
             (&["!npm start", "sh -c", "!node app.js"], Some(3)),
             (&["!node /opt/yarn/bin/yarn.js", "/bin/sh -c", "!node app.js"], Some(3)),
@@ -321,6 +383,21 @@ mod tests {
         let mut processes = chain(&["!bash run.sh", "server"]);
         processes[0].only_cleans_up = true;
         let expected = Plan { wrappers: vec![1], servers: vec![2], readers: vec![], cleaners: vec![1] };
+        assert_eq!(plan(&processes, 1, false, libc::SIGTERM), Some(expected));
+    }
+
+    #[test]
+    fn background_worker_is_signalled_before_a_first_process_that_listens() {
+        let mut processes = chain(&["!gunicorn", "!celery", "!celery"]);
+        assert_eq!(plan(&processes, 1, false, libc::SIGTERM), None);
+
+        processes[1].is_background_worker = true;
+        processes[2].is_background_worker = true;
+        let expected = Plan { servers: vec![1, 2], ..Plan::default() };
+        assert_eq!(plan(&processes, 1, false, libc::SIGTERM), Some(expected));
+
+        processes[0].listens = true;
+        let expected = Plan { servers: vec![2], readers: vec![1], ..Plan::default() };
         assert_eq!(plan(&processes, 1, false, libc::SIGTERM), Some(expected));
     }
 
