@@ -201,6 +201,11 @@ impl Entered {
         is_own_subnet(worker, address)?.then_some(address)
     }
 
+    /// The result of an earlier call of [`Self::caller`].
+    pub fn known_caller(&self) -> Option<Arc<Caller>> {
+        self.caller.get().cloned()
+    }
+
     /// Returns the container that connected. The first result is cached, since the address may be reassigned.
     pub fn caller(&self, callers: &watch::Receiver<Callers>) -> Option<&Caller> {
         if let Some(caller) = self.caller.get() {

@@ -136,6 +136,9 @@ async fn serve_request(
             active.belongs_to(&service.counters);
             active.log =
                 Some(service.log.begin(&parts, &host.name, id.as_bytes(), origin, began, only_failures));
+            if let Some((log, entered)) = active.log.as_mut().zip(client.inside.as_ref()) {
+                log.outcome().caller = entered.known_caller();
+            }
 
             let mut call = Call {
                 worker: &worker,

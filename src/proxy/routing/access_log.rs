@@ -12,12 +12,14 @@ use http::Version;
 use http::header::{REFERER, USER_AGENT};
 use http::request::Parts;
 use nodectl_base::query_values;
-use nodectl_model::ids::{InstanceId, ProcessKey, ReleaseNumber};
+use nodectl_model::ids::{AppKey, InstanceId, ProcessKey, ReleaseNumber};
+use nodectl_model::routes::policy::Caller;
 use prost::Message;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Per service and worker. Failures have their own ring, so that successes do not push them out.
@@ -116,6 +118,9 @@ pub struct LoggedRequest {
     pub(super) text: Vec<u8>,
     #[prost(uint64, optional, tag = "14")]
     pub(super) wait_us: Option<u64>,
+    /// The app whose container sent it, as `TENANT/APP` outside the default tenant.
+    #[prost(string, optional, tag = "1370")]
+    pub(super) caller: Option<String>,
 }
 
 impl AccessQuery {
@@ -184,6 +189,8 @@ pub struct Outcome {
     /// Set once the request is on its way to the app.
     pub stopwatch: Option<Stopwatch>,
     pub peer: PeerKind,
+    /// Set if a container sent the request.
+    pub caller: Option<Arc<Caller>>,
 }
 
 /// The kind of the client's address. It is not archived.
@@ -377,6 +384,9 @@ impl Record {
             version: VERSIONS.iter().position(|version| *version == self.version).unwrap_or(0) as u32,
             text: self.text.clone(),
             wait_us: Some(self.wait.as_micros() as u64),
+            caller: self.outcome.caller.as_ref().and_then(|caller| {
+                Some(AppKey { tenant: caller.tenant.clone(), app: caller.app.clone()? }.qualified())
+            }),
         }
     }
 
@@ -423,6 +433,9 @@ impl LoggedRequest {
             "cause": self.cause,
         });
 
+        if let Some(caller) = &self.caller {
+            json["caller"] = caller.as_str().into();
+        }
         for (name, value) in TEXT_FIELDS.into_iter().zip(self.text.split(|byte| *byte == b'\n')) {
             json[name] = (!value.is_empty()).then(|| String::from_utf8_lossy(value)).into();
         }

@@ -183,12 +183,18 @@ fn hide_query_values(fields: &mut Value) {
 }
 
 fn to_text(fields: &Value) -> String {
-    let [at, client, method, host, path, id] = ["at", "client", "method", "host", "path", "request_id"]
-        .map(|name| fields[name].as_str().unwrap_or("-"));
+    format!("{} {}", plain(fields["at"].as_str().unwrap_or("-")), describe_request(fields))
+}
+
+/// A request without its time. An app that called another appears by its name.
+pub(super) fn describe_request(fields: &Value) -> String {
+    let [client, method, host, path, id] =
+        ["client", "method", "host", "path", "request_id"].map(|name| fields[name].as_str().unwrap_or("-"));
+    let client = fields["caller"].as_str().unwrap_or(client);
     let [status, bytes, ms] = ["status", "bytes", "duration_ms"].map(|name| &fields[name]);
     let cause = fields["cause"].as_str().map(|cause| format!(" cause={cause:?}")).unwrap_or_default();
     plain(&format!(
-        "{at} {client} {method} {host}{path} {status} {bytes}B {ms}ms id={}{cause}",
+        "{client} {method} {host}{path} {status} {bytes}B {ms}ms id={}{cause}",
         id.replace([' ', '\t'], "_")
     ))
 }

@@ -1,6 +1,7 @@
 //! `nodectl logs`: prints logs, prefixed by instance when there are several. `-f` resumes across
 //! node restarts without losing or repeating lines. `search.rs` reads the archives, for a period or a filter.
 
+mod by_request;
 pub(super) mod search;
 
 use crate::client::follow::{Backoff, in_words};
@@ -48,6 +49,9 @@ pub struct LogsArguments {
     /// Show the HTTP requests that the app received instead of its output
     #[arg(long, conflicts_with = "previous")]
     pub access: bool,
+    /// Show the lines of all apps that contain a request's id, with their tracebacks
+    #[arg(long, value_name = "ID", conflicts_with_all = ["follow", "tail", "grep", "release", "node", "access"])]
+    pub request: Option<String>,
     /// Include earlier attempts and replaced instances
     #[arg(short, long)]
     pub previous: bool,
@@ -87,6 +91,9 @@ pub(crate) async fn follow_with_labels(
 
 pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    if let Some(id) = &args.request {
+        return by_request::run(&args, id, &out, &client).await;
+    }
     let chosen = target::choose(&args.target)?;
     if let Some(note) = &chosen.note {
         out.note(note);
