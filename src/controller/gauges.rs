@@ -2,15 +2,19 @@
 //!
 //! Only the leader's history gets the values. Other servers read them from there.
 
+use crate::history::log_errors::LogErrors;
 use crate::history::{self, Gauge};
 use crate::store::Store;
 use crate::volume_sizes::VolumeMeter;
 use futures_util::future::join_all;
 use nodectl_model::ClusterState;
+use nodectl_model::app::App;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::database::activity::Activity;
 use nodectl_model::database::usage::Usage;
 use nodectl_model::database::{Database, Engine};
+use nodectl_model::ids::AppKey;
 use nodectl_model::ids::InstanceId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +37,10 @@ const VOLUME_TIMEOUT: Duration = Duration::from_secs(120);
 pub trait Meter: VolumeMeter {
     /// The usage of the primary; `None` if it does not answer within a few seconds.
     async fn measure_database(&self, state: &ClusterState, database: &Database) -> Option<Usage>;
+    /// `None` if the database does not answer within a few seconds.
+    async fn sample_activity(&self, state: &ClusterState, database: &Database) -> Option<Activity>;
+    /// The current errors of each app's workers. It leaves out an app whose log could not be searched.
+    async fn find_worker_errors(&self, state: &ClusterState, apps: &[&App]) -> Vec<(AppKey, Vec<LogErrors>)>;
 }
 
 /// Never returns.

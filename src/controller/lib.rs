@@ -26,6 +26,7 @@ pub mod databases;
 pub mod detector;
 pub mod dns;
 pub mod drills;
+pub mod evidence;
 pub mod fault;
 pub mod gauges;
 pub mod history;

@@ -102,6 +102,7 @@ impl Leader {
                 records: &self.records,
                 certificates: &self.certificates,
                 requests: &|app| usage.recent_requests(app),
+                findings: usage.findings(),
                 led_for: now.since(self.since),
                 now,
             });

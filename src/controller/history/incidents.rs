@@ -5,6 +5,7 @@ use super::marks::{Mark, Weight};
 use super::periods::{DOWN_MS_MIN, Period, Symptom};
 use super::ranking::EVENT_MARGIN_MS;
 use super::{HOUR_MS, Point, baseline};
+use nodectl_model::event::Fact;
 use nodectl_proto::v1;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -60,6 +61,7 @@ impl Timeline<'_> {
             incidents: periods.iter().map(|period| self.describe(period, &usual_p95_ms)).collect(),
             omitted,
             unmeasured: self.unmeasured(),
+            ..Default::default()
         }
     }
 
@@ -111,7 +113,14 @@ impl Timeline<'_> {
         }
 
         let (coincided, omitted) = self.likeliest(period, measured);
-        let crash = period.headline.iter().chain(&coincided).find(|mark| !mark.last_lines.is_empty());
+        // An earlier crash or failed deployment may be listed, but its output belongs to its own incident.
+        let is_own = |mark: &&Mark| {
+            let lead_ms =
+                if mark.fact == (Fact::DeployEnded { has_failed: true }) { 0 } else { EVENT_MARGIN_MS };
+            mark.at_ms + lead_ms >= period.from_ms
+        };
+        let mut with_output = period.headline.iter().chain(coincided.iter().filter(is_own));
+        let crash = with_output.find(|mark| !mark.last_lines.is_empty());
         let warning = (omitted > 0).then(|| format!("less likely events are left out: {omitted}"));
 
         v1::Incident {

@@ -3,6 +3,7 @@
 //! Each topic has its own pair of files, so that a crash loop or a frequent job cannot evict the deploys. A full
 //! file replaces the older one of its pair.
 
+use super::activity::Sampled;
 use super::prose;
 use nodectl_model::event::{Event, EventKind, Fact};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, TenantName};
@@ -26,7 +27,7 @@ pub(super) const APP_REMOVED: &str = "app-removed";
 /// Stands for the entries that were deleted, and has the time of the last one.
 const TRUNCATED: &str = "truncated";
 
-const TOPICS: [&str; 4] = ["changes", "instances", "crashes", "routine"];
+const TOPICS: [&str; 5] = ["changes", "instances", "crashes", "routine", "activity"];
 /// About 1,500 entries.
 const FILE_BYTES: u64 = 256_000;
 /// Servers make the same observation within this time.
@@ -55,6 +56,9 @@ pub struct Entry {
     /// The number of [`UNROUTED`] requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) requests: Option<u64>,
+    /// Set for a sample of a database's activity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) sampled: Option<Sampled>,
     /// `None` only until [`Self::typed`] has run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) fact: Option<Fact>,
@@ -74,6 +78,7 @@ impl Entry {
             tenant: event.tenant.clone(),
             last_lines: Vec::new(),
             requests: None,
+            sampled: None,
             fact: event.fact.clone(),
         }
         .typed()
@@ -151,6 +156,7 @@ impl Entry {
 
     fn topic(&self) -> &'static str {
         match self.kind.as_str() {
+            _ if self.sampled.is_some() => "activity",
             OOM_KILL | CRASH => "crashes",
             BACKUP_PAUSE | UNROUTED | "job" | "scaled" | "uptest" | "alert" | "volume-changed" => "routine",
             kind if kind.starts_with("instance-") => "instances",

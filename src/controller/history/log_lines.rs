@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// Alternatives of a regular expression, which [`level_of`] also reads as plain text.
-const ERROR_WORDS: &str = "error|exception|fatal|panic|critical|fail|refused|denied|forbidden|unauthorized|timeout|\
+pub(super) const ERROR_WORDS: &str = "error|exception|fatal|panic|critical|fail|refused|denied|forbidden|unauthorized|timeout|\
     timed out|cannot|can't|could not|couldn't|unable|unreachable|no such|no space|not exist|not permitted|\
     out of memory|killed|deadlock|too many|exhausted|exceeded|reset by|corrupt|unexpected|read-only|segmentation fault";
 const WARNING_WORDS: &str = "warn|invalid|not found|not set|missing|unknown|unavailable|expired|reject|abort|retry|\
@@ -181,6 +181,13 @@ fn new_groups<'a>(log: &'a Log, window: v1::TimePeriod, incidents: &[v1::TimePer
     groups.into_values().filter(is_new).collect()
 }
 
+/// For each line, a key that it shares with the lines of the same pattern. `None` for a line without words.
+pub(super) fn pattern_keys<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<Option<u64>> {
+    let patterns: Vec<Option<Pattern>> = lines.map(Pattern::of).collect();
+    let keys = group_keys(patterns.iter().flatten());
+    patterns.iter().map(|pattern| Some(keys[&pattern.as_ref()?.whole])).collect()
+}
+
 /// Maps the hash of each pattern to the key of its group.
 fn group_keys<'a>(patterns: impl Iterator<Item = &'a Pattern>) -> BTreeMap<u64, u64> {
     let mut seen = BTreeSet::new();
@@ -266,7 +273,7 @@ impl Group<'_> {
 }
 
 /// Whether it looks like a line of an access log.
-fn is_request(text: &str) -> bool {
+pub(super) fn is_request(text: &str) -> bool {
     let has = |method: &str| text.contains(&format!("{method} /")) || text.contains(&format!("\"{method}\""));
     ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"].into_iter().any(has)
 }

@@ -7,6 +7,7 @@ use super::periods::{DOWN_MS_MIN, Symptom};
 use super::unrouted;
 use nodectl_model::app::alert::{
     AUTHENTICATOR_MISSING, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, OOM, TOO_FEW_REPLICAS,
+    WORKER_ERRORS,
 };
 use nodectl_model::event::{EventKind, Fact};
 use nodectl_model::reason::LOG_SEPARATOR;
@@ -41,6 +42,7 @@ pub struct Mark {
     pub(super) by: String,
     /// Whether it happened to another client of one of the app's databases.
     pub(super) is_of_neighbour: bool,
+    pub(super) explains_only_slowness: bool,
 }
 
 /// The likeliest explanation first.
@@ -70,7 +72,9 @@ pub fn of_app(entries: &[Entry]) -> Vec<Mark> {
     };
     let mut marks: Vec<Mark> = entries.iter().enumerate().filter_map(interpret).collect();
     attribute_probes_to_crashes(&mut marks, entries);
+    attribute_failovers_to_kills(&mut marks);
     marks.extend(unrouted::marks(entries));
+    marks.extend(super::activity::marks(entries));
     marks.sort_by_key(|mark| mark.at_ms);
     marks
 }
@@ -93,6 +97,23 @@ fn attribute_probes_to_crashes(marks: &mut [Mark], entries: &[Entry]) {
     }
 }
 
+/// Ranks an OOM kill in a database before the outage that comes with it.
+fn attribute_failovers_to_kills(marks: &mut [Mark]) {
+    for index in 0..marks.len() {
+        if !matches!(marks[index].fact, Fact::FailoverBegan | Fact::DatabaseDown) {
+            continue;
+        }
+        let Mark { at_ms, from_ms, until_ms, .. } = marks[index];
+        let is_cause = |mark: &&mut Mark| mark.kind == OOM_KILL && mark.at_ms.abs_diff(at_ms) <= DETECTION_MS;
+        let Some(kill) = marks.iter_mut().find(is_cause) else { continue };
+
+        kill.weight = Weight::Outage;
+        kill.from_ms = kill.from_ms.min(from_ms);
+        kill.until_ms = kill.until_ms.max(until_ms);
+        marks[index].weight = Weight::Fault;
+    }
+}
+
 /// Whether the instance died without having recovered. A restart for failed probes is their effect instead.
 fn explains_probe(crash: &Mark, probe: &Mark, entries: &[Entry]) -> bool {
     let has_died = crash.kind == OOM_KILL || crash.fact == Fact::InstanceDied;
@@ -104,7 +125,8 @@ fn explains_probe(crash: &Mark, probe: &Mark, entries: &[Entry]) -> bool {
 impl Mark {
     /// Whether it deserves a line in a chart.
     pub fn is_notable(&self) -> bool {
-        self.weight < Weight::Routine || matches!(self.kind, "deploy" | "setting" | "start")
+        (self.weight < Weight::Routine && !self.explains_only_slowness)
+            || matches!(self.kind, "deploy" | "setting" | "start")
     }
 
     pub(super) fn new(at_ms: u64, kind: &'static str, weight: Weight, message: String) -> Self {
@@ -121,6 +143,7 @@ impl Mark {
             fact: Fact::Other,
             by: String::new(),
             is_of_neighbour: false,
+            explains_only_slowness: false,
         }
     }
 
@@ -142,6 +165,14 @@ impl Mark {
 
     pub(super) fn noticed_after(self, delay_ms: u64) -> Self {
         Self { from_ms: self.at_ms.saturating_sub(delay_ms), ..self }
+    }
+
+    /// The rule, if it is an alert.
+    pub(super) fn rule(&self) -> Option<&str> {
+        match &self.fact {
+            Fact::AlertFiring { rule, .. } => Some(rule),
+            _ => None,
+        }
     }
 
     pub(super) fn showing(self, symptom: Symptom) -> Self {
@@ -308,7 +339,7 @@ pub(super) fn alert(entry: &Entry, later: &[Entry]) -> Option<Mark> {
     };
     let (weight, delay_ms) = match own.as_str() {
         // These repeat an incident that has its own events.
-        ERROR_RATIO => (Weight::Routine, ALERT_DELAY_MS),
+        ERROR_RATIO | WORKER_ERRORS | "database-locked" => (Weight::Routine, ALERT_DELAY_MS),
         CRASH_LOOP | OOM | DEPLOY_FAILED | JOB_FAILED => (Weight::Routine, DETECTION_MS),
         TOO_FEW_REPLICAS => (Weight::Circumstance, ALERT_DELAY_MS),
         AUTHENTICATOR_MISSING

@@ -8,14 +8,18 @@
 //! `recorder.rs` turns its inputs into points and journal entries, which `series.rs` and `journal.rs` store.
 //! `periods.rs` finds incidents in them, which `incidents.rs` describes. `reliance.rs` lists an app's dependencies,
 //! `marks.rs` and `shared.rs` interpret their events, and `ranking.rs` orders those. `changes.rs` adds the
-//! changes of users, and `log_lines.rs` finds the new lines in logs.
+//! changes of users, and `activity.rs` the samples of databases. `log_lines.rs` finds the new lines in an incident's logs,
+//! and `log_errors.rs` the errors that are an incident by themselves.
 //! Files are not synced: a power cut loses the last seconds.
 
+pub mod activity;
 mod baseline;
 pub mod changes;
 mod details;
+mod error_words;
 pub mod incidents;
 mod journal;
+pub mod log_errors;
 pub mod log_lines;
 pub mod marks;
 mod periods;
@@ -37,6 +41,7 @@ pub use series::Resolution;
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::database::activity::Activity;
 use nodectl_model::event::EventRing;
 use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::time::Timestamp;
@@ -175,6 +180,11 @@ impl Store {
     /// The disk space that the instance's node last reported for its layer and its volumes.
     pub fn disk_bytes(&self, instance: InstanceId) -> Option<u64> {
         self.recorder().disk_bytes(instance)
+    }
+
+    /// `connections` is their number, if the database is running out of them.
+    pub fn record_activity(&self, subject: Subject, activity: &Activity, connections: Option<u32>) {
+        self.recorder().record_activity(subject, activity, connections);
     }
 
     /// Call every second. Returns whether a step has ended, which is the time to [flush](Self::flush).

@@ -5,6 +5,7 @@ use super::journal::NODE_RESTART;
 use super::marks::{Mark, Weight};
 use super::{Point, baseline};
 use crate::usage::recent::REJECTING_REQUESTS_MIN;
+use nodectl_model::app::alert::ERROR_RATIO;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A shorter time without an instance is an ordinary start, during which requests wait.
@@ -33,7 +34,9 @@ pub(super) enum Symptom {
     Crashed,
     // Only events show the others.
     Degraded,
+    Blocked,
     DeployFailed,
+    LogErrors,
     JobFailed,
     CertificateExpired,
     Unrouted,
@@ -65,6 +68,8 @@ impl Symptom {
             Self::Slow => "slow",
             Self::Crashed => "crashed",
             Self::Degraded => "degraded",
+            Self::Blocked => "blocked",
+            Self::LogErrors => "log-errors",
             Self::DeployFailed => "deploy-failed",
             Self::JobFailed => "job-failed",
             Self::CertificateExpired => "certificate-expired",
@@ -120,16 +125,16 @@ impl Timeline<'_> {
 
     /// Adds the incidents that only events show, unless those events are part of another incident.
     pub(super) fn add_reported_periods(&self, periods: &mut Vec<Period>) {
-        let mut groups = BTreeMap::<(Symptom, &str), Vec<&Mark>>::new();
+        let mut groups = BTreeMap::<(Symptom, &str, Option<&str>), Vec<&Mark>>::new();
         for mark in self.marks {
             let is_in_range = mark.until_ms >= self.range.from_ms && mark.at_ms <= self.range.until_ms;
-            if let Some(symptom) = mark.symptom.filter(|_| is_in_range) {
-                groups.entry((symptom, mark.target.as_str())).or_default().push(mark);
+            if let Some(symptom) = mark.symptom.filter(|_| is_in_range && !self.is_leftover(mark, periods)) {
+                groups.entry((symptom, mark.target.as_str(), mark.rule())).or_default().push(mark);
             }
         }
 
         let measured = periods.len();
-        for ((symptom, _), marks) in groups {
+        for ((symptom, ..), marks) in groups {
             let join_ms = if symptom == Symptom::JobFailed { JOB_JOIN_MS } else { JOIN_MS };
             for run in
                 marks.chunk_by(|earlier, later| later.at_ms <= earlier.until_ms.saturating_add(join_ms))
@@ -137,15 +142,21 @@ impl Timeline<'_> {
                 let is_listed = |mark: &&Mark| {
                     let onset = Mark { until_ms: mark.at_ms.max(self.range.from_ms), ..Mark::clone(mark) };
                     periods.iter().enumerate().any(|(index, period)| {
+                        let has = |symptom| period.symptoms.contains(&symptom);
+                        let quotes_logs =
+                            has(Symptom::Degraded) || has(Symptom::Blocked) || has(Symptom::DeployFailed);
                         let is_related = index < measured
+                            || (symptom == Symptom::LogErrors && quotes_logs)
                             || (period.symptoms.contains(&Symptom::Degraded)
                                 && matches!(symptom, Symptom::Degraded | Symptom::Alert)
                                 && mark.from_ms <= period.from_ms + self.step_ms + JOIN_MS);
-                        let is_outlasted = symptom == Symptom::Alert
+                        let is_outlasted = matches!(symptom, Symptom::Alert | Symptom::LogErrors)
                             && mark.until_ms.min(self.range.until_ms) > period.until_ms + ALERT_LAG_MS;
                         let belongs = match mark.weight {
                             // It repeats another incident, and stays on as a reminder of it.
                             Weight::Routine => !period.symptoms.contains(&Symptom::Alert),
+                            // With its output, it is an incident of its own, and may still be a cause of the next.
+                            _ if symptom == Symptom::DeployFailed && mark.at_ms < period.from_ms => false,
                             _ => is_related && !is_outlasted,
                         };
                         belongs && self.coincides(&onset, period)
@@ -157,6 +168,21 @@ impl Timeline<'_> {
                     periods.push(self.reported_period(symptom, run));
                 }
             }
+        }
+    }
+
+    /// Whether it is an alert that repeats an incident from before the range, or one of the `measured` ones. Without
+    /// metrics, the alert is the only sign of a problem.
+    fn is_leftover(&self, mark: &Mark, measured: &[Period]) -> bool {
+        let follows_errors = || {
+            measured
+                .iter()
+                .any(|period| period.symptoms.contains(&Symptom::Failing) && period.from_ms <= mark.at_ms)
+        };
+        match mark.rule().filter(|_| mark.weight == Weight::Routine && self.steps().next().is_some()) {
+            Some(ERROR_RATIO) => mark.from_ms < self.range.from_ms || follows_errors(),
+            Some(_) => mark.at_ms < self.range.from_ms,
+            None => false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Selects the marks that coincided with an incident, and puts the likeliest cause first. Pure.
 
 use super::incidents::{BASELINE_MS, Timeline};
-use super::journal::NODE_RESTART;
+use super::journal::{NODE_LOST, NODE_RESTART};
 use super::marks::{Mark, Weight};
 use super::periods::{Period, Symptom};
 use super::shared::NODE_BUSY;
@@ -19,8 +19,8 @@ const MARKS_MAX: usize = 12;
 impl Timeline<'_> {
     pub(super) fn coincides(&self, mark: &Mark, period: &Period) -> bool {
         // The summary tells of a restart.
-        if mark.kind == NODE_RESTART || (mark.kind == NODE_BUSY && !period.symptoms.contains(&Symptom::Slow))
-        {
+        let needs_slowness = mark.kind == NODE_BUSY || mark.explains_only_slowness;
+        if mark.kind == NODE_RESTART || (needs_slowness && !period.symptoms.contains(&Symptom::Slow)) {
             return false;
         }
 
@@ -46,14 +46,18 @@ impl Timeline<'_> {
     pub(super) fn likeliest(&self, period: &Period, measured: Vec<Mark>) -> (Vec<Mark>, usize) {
         let coinciding = self.marks.iter().filter(|mark| self.coincides(mark, period));
         let mut marks: Vec<Mark> = coinciding.cloned().chain(measured).collect();
-        marks.retain(|mark| !restates(mark, period));
+        marks.retain(|mark| !restates(mark, period) && !is_of_another_time(mark, period));
 
         // Errors matter more than the slowness that may precede them.
         let mut steps = self.points.range(period.from_ms..period.until_ms);
         let failing = steps.find(|(_, point)| period.reported.is_none() && point.failing_steps > 0);
         let onset_ms = failing.map_or(period.from_ms, |(at_ms, _)| *at_ms);
         // A deploy only applies the change that has the same time.
-        marks.sort_by_cached_key(|mark| (self.rank(mark, period, onset_ms), mark.kind == "deploy"));
+        marks.sort_by_cached_key(|mark| {
+            let rank = self.rank(mark, period, onset_ms);
+            // A lost node takes the databases on it too, but the app's own instances are the nearer cause.
+            ((rank.0, rank.1, mark.kind != NODE_LOST), rank, mark.kind == "deploy")
+        });
 
         let mut marks = fold_repeats(marks);
         let omitted = marks.len().saturating_sub(MARKS_MAX);
@@ -104,9 +108,19 @@ impl Timeline<'_> {
     }
 }
 
-/// Whether the mark says no more than the incident's summary.
+/// Whether the mark is an alert of an earlier incident, or came after the alert that this incident consists of.
+fn is_of_another_time(mark: &Mark, period: &Period) -> bool {
+    let lead_ms = if mark.weight == Weight::Routine { 0 } else { CHANGE_LEAD_MS };
+    let is_old_alert =
+        mark.rule().is_some() && mark.weight >= Weight::Circumstance && mark.at_ms + lead_ms < period.from_ms;
+    let alert = period.headline.as_ref().filter(|headline| headline.symptom == Some(Symptom::Alert));
+    is_old_alert || alert.is_some_and(|alert| mark.from_ms > alert.at_ms + EVENT_MARGIN_MS)
+}
+
+/// Whether the mark says no more than the incident's summary or its log lines.
 fn restates(mark: &Mark, period: &Period) -> bool {
     match &period.headline {
+        _ if mark.symptom == Some(Symptom::LogErrors) => true,
         Some(headline) if fold_key(mark) == fold_key(headline) => true,
         // Such an alert repeats the failed run or deployment.
         Some(_) => mark.kind == "alert" && mark.weight == Weight::Routine,

@@ -7,6 +7,7 @@ use crate::usage::Counts;
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::database::activity::Activity;
 use nodectl_model::event::{Event, EventKind, EventRing, Fact};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey};
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
@@ -127,6 +128,23 @@ impl Recorder {
     pub fn record_gauge(&mut self, subject: Subject, value: u64) {
         if self.unwritten.now_ms > 0 {
             self.unwritten.add(subject, Point::of_gauge(value));
+        }
+    }
+
+    /// Keeps the longest-lasting sample of each thing until the next flush.
+    pub fn record_activity(&mut self, subject: Subject, activity: &Activity, connections: Option<u32>) {
+        if self.unwritten.now_ms == 0 {
+            return;
+        }
+
+        let duration_ms = |entry: &Entry| entry.sampled.as_ref().map(|sampled| sampled.duration_ms);
+        for entry in super::activity::entries(activity, connections, self.unwritten.now_ms) {
+            let entries = &mut self.unwritten.subjects.entry(subject).or_default().entries;
+            match entries.iter_mut().find(|it| it.kind == entry.kind && it.target == entry.target) {
+                Some(kept) if duration_ms(kept) > duration_ms(&entry) => {}
+                Some(kept) => *kept = entry,
+                None => entries.push(entry),
+            }
         }
     }
 

@@ -4,6 +4,7 @@
 
 use super::Entry;
 use super::marks::{Mark, Weight};
+use super::periods::Symptom;
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, AppSpec};
 use nodectl_model::event::EventKind;
@@ -46,7 +47,7 @@ pub struct Placement {
     /// Such as `web.1`.
     pub name: String,
     pub node: NodeId,
-    during_ms: RangeInclusive<u64>,
+    pub(super) during_ms: RangeInclusive<u64>,
 }
 
 impl Reliance {
@@ -83,6 +84,10 @@ impl Reliance {
             upstream.pass_on(&entry.target, &mark)
         };
         self.former_apps.iter().filter_map(removal).collect()
+    }
+
+    pub fn has_database(&self) -> bool {
+        self.apps.iter().any(|upstream| upstream.kind == "database")
     }
 
     /// Whether it names this app or outside service of its own tenant.
@@ -137,8 +142,16 @@ impl Upstream {
             (_, weight) => weight,
         };
         let message = format!("{name}: {}", mark.message);
-        Some(Mark { kind: self.kind, message, weight, symptom: None, ..limit(mark, &self.during_ms)? })
+        // A worker that waits for a lock shows nothing itself.
+        let symptom = mark.symptom.filter(|symptom| *symptom == Symptom::Blocked && self.kind == "database");
+        Some(Mark { kind: self.kind, message, weight, symptom, ..limit(mark, &self.during_ms)? })
     }
+}
+
+/// The databases that the app's current releases name.
+pub fn databases(state: &ClusterState, app: &App) -> Vec<AppKey> {
+    let current = callees(state, app).into_iter().filter(|(_, during_ms)| *during_ms.end() == u64::MAX);
+    current.map(|(key, _)| key).filter(|key| state.database(key).is_some()).collect()
 }
 
 /// The apps of other tenants that the app names, but may not call now. Anyone who may view the app can find that out.
@@ -270,7 +283,7 @@ fn project_members(state: &ClusterState, app: &App, spec: &AppSpec) -> Vec<(AppK
     members.collect()
 }
 
-fn placements(state: &ClusterState, app: &App, entries: &[Entry]) -> BTreeMap<u64, Placement> {
+pub(super) fn placements(state: &ClusterState, app: &App, entries: &[Entry]) -> BTreeMap<u64, Placement> {
     let mut placements = BTreeMap::new();
     for entry in entries.iter().filter(|entry| entry.kind.starts_with("instance-")) {
         let Some((id, node)) = entry.instance.zip(entry.node) else { continue };

@@ -205,11 +205,18 @@ pub fn spawn_volume_size_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: A
     spawn_while_leader(tasks, "volume sizes", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
-/// Starts the loop that measures volumes and databases for their charts, if this server stores a history.
+/// Starts the loops that measure volumes, databases and workers for charts and alerts, if this server stores a history.
 pub fn spawn_gauge_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: Arc<dyn Meter>, usage: &History) {
     let Some(history) = usage.store() else { return };
     let leader = LeaderWatch::of_store(store.clone());
-    let start = move |_| gauges::run(store.clone(), meter.clone(), history.clone());
+    let findings = usage.findings().clone();
+    let start = move |_| {
+        let gauges = gauges::run(store.clone(), meter.clone(), history.clone());
+        let evidence = crate::evidence::run(store.clone(), meter.clone(), history.clone(), findings.clone());
+        async move {
+            tokio::join!(gauges, evidence);
+        }
+    };
     spawn_while_leader(tasks, "gauges", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 

@@ -20,6 +20,7 @@ mod series;
 mod tests;
 mod warm_up;
 
+use crate::evidence::Findings;
 use crate::history::Store;
 pub(crate) use canaries::CanaryCounts;
 pub(crate) use counts::{Counts, FineHistogram};
@@ -56,6 +57,7 @@ const LOAD_WINDOW: Duration = Duration::from_secs(5);
 pub struct History {
     samples: Arc<Mutex<Samples>>,
     store: Option<Arc<Store>>,
+    findings: Findings,
 }
 
 #[derive(Debug, Default)]
@@ -85,7 +87,11 @@ pub struct RequestTotals {
 impl History {
     /// A history that also passes its reports to a [`Store`] in `dir`.
     pub fn stored_in(dir: PathBuf) -> Self {
-        Self { samples: Arc::default(), store: Some(Arc::new(Store::new(dir))) }
+        Self { store: Some(Arc::new(Store::new(dir))), ..Self::default() }
+    }
+
+    pub(crate) fn findings(&self) -> &Findings {
+        &self.findings
     }
 
     pub fn store(&self) -> Option<Arc<Store>> {

@@ -20,6 +20,8 @@ pub const UPTEST_FAILED: &str = "uptest-failed";
 pub const CERTIFICATE_MISSING: &str = "certificate-missing";
 /// Disabled together with [`ERROR_RATIO`]. Previews store [`APP_RULES`], so a new entry would redeploy them.
 pub const AUTHENTICATOR_MISSING: &str = "authenticator-missing";
+/// Disabled together with [`ERROR_RATIO`] too.
+pub const WORKER_ERRORS: &str = "worker-errors";
 
 /// The rules that a manifest can disable.
 pub const APP_RULES: [&str; 16] = [

@@ -21,7 +21,8 @@ impl ProcessSpec {
         }
     }
 
-    fn is_worker(&self) -> bool {
+    /// Whether it keeps running, and has no port.
+    pub fn is_worker(&self) -> bool {
         self.port.is_none() && !self.once
     }
 

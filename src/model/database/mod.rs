@@ -4,6 +4,7 @@
 //! `change.rs` has the commands, `guard.rs` refuses the ordinary commands that would harm a database,
 //! `manifest.rs` builds its app, and `attach.rs` gives its URL to other apps.
 
+pub mod activity;
 pub mod admin;
 pub mod archive;
 mod attach;
@@ -25,6 +26,7 @@ pub mod revoked;
 pub mod roles;
 pub(crate) mod rollback;
 mod settings;
+mod statement;
 mod swap;
 pub mod usage;
 pub mod users;

@@ -1,6 +1,7 @@
 //! The Databases service. `model::database` has the rules; the handlers find images, generate passwords and
 //! turn each request into one command.
 
+mod activity;
 mod admin;
 pub(crate) mod archives;
 mod attach;
@@ -63,6 +64,21 @@ impl v1::databases_server::Databases for Api {
         }
         let databases = futures_util::future::join_all(statuses).await;
         Ok(Response::new(v1::ListDatabasesReply { databases }))
+    }
+
+    async fn get_activity(
+        &self,
+        request: Request<v1::GetDatabaseActivityRequest>,
+    ) -> Result<Response<v1::DatabaseActivity>, Status> {
+        Ok(Response::new(self.show_database_activity(request.into_inner()).await?))
+    }
+
+    async fn end_session(
+        &self,
+        request: Request<v1::EndDatabaseSessionRequest>,
+    ) -> Result<Response<v1::EndDatabaseSessionReply>, Status> {
+        self.end_database_session(request.into_inner()).await?;
+        Ok(Response::new(v1::EndDatabaseSessionReply {}))
     }
 
     async fn update(

@@ -56,6 +56,11 @@ impl Session {
         })
     }
 
+    /// For commands in a member of any engine.
+    pub fn on_member(api: &Api, member: Arc<Instance>) -> Self {
+        Self { host: api.host.clone(), member, standbys: Vec::new() }
+    }
+
     /// Waits for a switch that is in progress. Works without a quorum, as the database does.
     pub async fn await_primary(api: &Api, database: &Database) -> Result<Self, Fault> {
         let deadline = Instant::now() + PRIMARY_WAIT;

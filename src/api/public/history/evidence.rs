@@ -1,10 +1,12 @@
 //! Reads the history of an app and of everything that it relies on, as far as the caller may see it.
 
 use super::quotes::Source;
+use crate::public::logs::ErrorSearch;
 use crate::{Api, Fault, auth};
 use futures_util::future::join_all;
 use nodectl_controller::history::changes::Changes;
 use nodectl_controller::history::incidents::{LATENCY_BASELINE_MS, Timeline};
+use nodectl_controller::history::log_errors::{self, LogErrors};
 use nodectl_controller::history::marks::{self, Mark};
 use nodectl_controller::history::reliance::{Reliance, Upstream};
 use nodectl_controller::history::shared::{self, Audience};
@@ -26,6 +28,8 @@ pub(super) const CONCURRENT_READS: usize = 8;
 const BUSY_NODES_MAX: usize = 10;
 /// Later reads leave the other servers alone, because each read may wait for a slow one.
 const REMOTE_TIME_MAX: Duration = Duration::from_secs(4);
+/// The time for the search for new errors, in the logs of all apps.
+const ERRORS_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// The reads of one call, all for the same range.
 pub(super) struct Reader<'a> {
@@ -40,6 +44,8 @@ pub(super) struct Reader<'a> {
     certificates: CertificateIndex,
     changes: Changes<'a>,
     remote_deadline: Instant,
+    error_search: ErrorSearch<'a>,
+    errors_deadline: Instant,
     has_skipped_servers: AtomicBool,
 }
 
@@ -84,6 +90,8 @@ impl<'a> Reader<'a> {
             certificates,
             changes,
             remote_deadline: Instant::now() + REMOTE_TIME_MAX,
+            error_search: ErrorSearch::new(api, state),
+            errors_deadline: Instant::now() + ERRORS_TIME_MAX,
             has_skipped_servers: AtomicBool::new(false),
         };
         reader.cluster = reader.read(whole_journal(Subject::Cluster)).await?.entries;
@@ -119,6 +127,28 @@ impl<'a> Reader<'a> {
             earlier_points: earlier.points,
             step_ms: self.resolution.step_ms(),
         })
+    }
+
+    /// Adds the marks of the errors that are new in the app's logs. Returns whether it read all of `range`.
+    pub async fn add_log_errors(
+        &self,
+        app: &App,
+        range: v1::TimePeriod,
+        evidence: &mut Evidence,
+    ) -> Result<bool, Fault> {
+        let search = &self.error_search;
+        let runs = log_errors::runs(self.state, app, &evidence.excerpt.entries);
+        let range_ms = range.from_ms..range.until_ms;
+        if self.is_brief
+            || !search.may_have_errors(&app.key, &runs, range_ms.clone(), self.errors_deadline).await
+        {
+            return Ok(true);
+        }
+
+        let found = search.find(&app.key, runs, range_ms, self.errors_deadline).await?;
+        evidence.marks.extend(found.errors.iter().map(LogErrors::to_mark));
+        evidence.marks.sort();
+        Ok(!found.is_partial)
     }
 
     pub fn interpret(&self, app: &App, entries: &[Entry]) -> (Reliance, Vec<Mark>) {

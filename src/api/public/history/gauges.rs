@@ -1,13 +1,17 @@
-//! Measures and reads the connections of a database, and reads the sizes of an app's volumes.
+//! Takes the leader's samples of databases and workers, and reads the gauges of connections and volumes.
 
+use crate::public::logs::ErrorSearch;
 use crate::{Api, Fault};
 use futures_util::future::join_all;
 use nodectl_controller::gauges::Meter;
+use nodectl_controller::history::log_errors::LogErrors;
 use nodectl_controller::history::{Gauge, Query};
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::database::Database;
+use nodectl_model::database::activity::Activity;
 use nodectl_model::database::usage::Usage;
+use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,6 +26,35 @@ impl Meter for Api {
         let primary = database.roles.primary?;
         self.member_reports_within(state, database, REPORT_TIMEOUT).await.remove(&primary.slot)?.usage
     }
+
+    async fn sample_activity(&self, state: &ClusterState, database: &Database) -> Option<Activity> {
+        let sampled = self.database_activity(state, database).await;
+        sampled
+            .inspect_err(
+                |error| tracing::debug!(database = %database.key, %error, "could not sample a database"),
+            )
+            .ok()
+    }
+
+    async fn find_worker_errors(&self, state: &ClusterState, apps: &[&App]) -> Vec<(AppKey, Vec<LogErrors>)> {
+        let search = ErrorSearch::new(self, state);
+        let mut found = Vec::new();
+        for app in apps {
+            match self.current_errors_in(&search, state, app).await {
+                Ok(mut errors) => {
+                    errors.retain(|errors| is_worker(state, app, &errors.process));
+                    found.push((app.key.clone(), errors));
+                }
+                Err(error) => tracing::debug!(app = %app.key, %error, "could not search a log for errors"),
+            }
+        }
+        found
+    }
+}
+
+fn is_worker(state: &ClusterState, app: &App, name: &str) -> bool {
+    let mut processes = state.current_releases(app).flat_map(|release| &release.spec.processes);
+    processes.any(|(own, process)| own.as_str() == name && process.is_worker())
 }
 
 impl Api {

@@ -174,7 +174,7 @@ impl Api {
             only_problems: !is_only_slower && !is_rejecting,
             ..Default::default()
         };
-        let mut replies = self.search_requests(search.clone())?;
+        let mut replies = self.search_requests(search.clone(), "")?;
 
         let mut paths = Paths::new(if is_only_slower { NOTICEABLE_MS } else { SLOW_MS }, is_rejecting);
         let mut origin = Origin::default();
@@ -217,7 +217,7 @@ impl Api {
                 only_problems: false,
                 ..search.clone()
             };
-            let mut replies = self.search_requests(meanwhile)?;
+            let mut replies = self.search_requests(meanwhile, "")?;
             let mut instances = Vec::new();
             // Without these requests, no instance is named.
             while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
@@ -241,12 +241,30 @@ async fn report_app(reader: &Reader<'_>, app: &App, range: v1::TimePeriod) -> Re
     let range =
         v1::TimePeriod { from_ms: app.created_at.unix_ms.clamp(range.from_ms, range.until_ms), ..range };
     let mut evidence = reader.evidence(app).await?;
-    let mut reply = evidence.timeline(range).report();
-    let mut logs = Logs::default();
-    if !reply.incidents.is_empty() {
+    let mut logs = Logs { from_ms: range.from_ms, ..Logs::default() };
+    // A lock in a database is an incident of its clients too. The other servers are asked before the logs take time.
+    let is_suspect = !evidence.timeline(range).report().incidents.is_empty()
+        || (evidence.reliance.has_database() && !reader.is_brief);
+    if is_suspect {
         logs.sources = reader.add_surroundings(app, &evidence.reliance, &mut evidence.marks).await?;
+    }
+
+    let known_marks = evidence.marks.len();
+    let has_read_logs = Box::pin(reader.add_log_errors(app, range, &mut evidence)).await?;
+    if !is_suspect && evidence.marks.len() > known_marks {
+        logs.sources = reader.add_surroundings(app, &evidence.reliance, &mut evidence.marks).await?;
+    }
+
+    let mut reply = evidence.timeline(range).report();
+    if !reply.incidents.is_empty() {
         logs.bad_periods = evidence.timeline(reader.range).measured_periods();
-        reply = evidence.timeline(range).report();
+    }
+    if !has_read_logs {
+        let warning = format!(
+            "a part of the log of {} was not searched for errors: it is large, or a node is down",
+            app.key
+        );
+        reply.warnings.push(warning);
     }
 
     for incident in &mut reply.incidents {
@@ -310,6 +328,7 @@ fn combine(reports: Vec<Report>, total: &mut v1::IncidentsReply) -> Vec<(v1::Inc
         total.requests += reply.requests;
         total.errors += reply.errors;
         total.omitted += reply.omitted;
+        total.warnings.append(&mut reply.warnings);
         reply.incidents.sort_by_key(badness);
         ranked.extend(reply.incidents.into_iter().map(|incident| (incident, context.clone())).enumerate());
     }

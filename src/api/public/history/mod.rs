@@ -5,6 +5,7 @@ mod events;
 mod evidence;
 mod gauges;
 mod incidents;
+mod log_errors;
 mod origin;
 mod paths;
 mod quotes;
@@ -28,7 +29,7 @@ impl v1::history_server::History for Api {
         &self,
         request: Request<v1::RequestHistoryRequest>,
     ) -> Result<Response<Self::RequestsStream>, Status> {
-        let replies = self.read_requests(request.into_inner()).await?;
+        let replies = self.read_requests(request.into_inner(), "").await?;
         Ok(Response::new(self.until_stopped(replies)))
     }
 

@@ -44,6 +44,8 @@ pub(super) struct Logs {
     pub sources: Vec<Source>,
     /// The app's bad periods, including those before the range.
     pub bad_periods: MeasuredPeriods,
+    /// The start of the range. Earlier lines may belong to an incident that is not listed.
+    pub from_ms: u64,
 }
 
 /// An app or a database that the caller may view.
@@ -146,6 +148,7 @@ impl Api {
 
 /// `cases` are those of one app. They take turns, so that the newest gets the time for a large log.
 async fn quote_app(sampler: &LogSampler<'_>, app: &AppKey, cases: &mut [Case<'_>]) -> Result<(), Fault> {
+    let ends_ms: Vec<u64> = cases.iter().filter_map(|case| Some(case.incident.period?.until_ms)).collect();
     for case in cases {
         let symptom = case.incident.symptoms.first().map(String::as_str);
         // With these, no request reached the app.
@@ -156,19 +159,31 @@ async fn quote_app(sampler: &LogSampler<'_>, app: &AppKey, cases: &mut [Case<'_>
         if sampler.is_exhausted(app) {
             case.incident.warnings.push(format!("the logs were not read: {OUT_OF_TIME}"));
         } else {
-            add_new_lines(sampler, case).await?;
+            let from_ms = case.incident.period.unwrap_or_default().from_ms;
+            let previous_end_ms = ends_ms.iter().copied().filter(|end_ms| *end_ms <= from_ms).max();
+            add_new_lines(sampler, case, previous_end_ms.unwrap_or(0)).await?;
         }
     }
     Ok(())
 }
 
-async fn add_new_lines(sampler: &LogSampler<'_>, case: &mut Case<'_>) -> Result<(), Fault> {
+/// The lines before `previous_end_ms` belong to an earlier incident.
+async fn add_new_lines(
+    sampler: &LogSampler<'_>,
+    case: &mut Case<'_>,
+    previous_end_ms: u64,
+) -> Result<(), Fault> {
     let Case { incident, logs, bad_requests_ms } = case;
     let onset_ms = bad_requests_ms.iter().min().copied();
     let is_reported =
         incident.symptoms.iter().all(|it| matches!(it.as_str(), "alert" | "degraded" | "deploy-failed"));
     let period = incident.period.unwrap_or_default();
-    let window = widen(period, if is_reported { REPORTED_LEAD_MS } else { LEAD_MS });
+    let mut window = widen(period, if is_reported { REPORTED_LEAD_MS } else { LEAD_MS });
+    window.from_ms = window.from_ms.max(previous_end_ms).max(logs.from_ms.saturating_sub(LAG_MS));
+    if incident.symptoms == ["alert"] {
+        // An alert may fire for days, and the later lines did not cause it.
+        window.until_ms = window.until_ms.min(period.from_ms + REPORTED_LEAD_MS);
+    }
     let baseline_ms = window.from_ms.saturating_sub(BASELINE_MS);
     let schedule =
         Schedule { baseline_ms, window, cuts_ms: cuts(period, window, std::mem::take(bad_requests_ms)) };
@@ -205,7 +220,9 @@ async fn add_new_lines(sampler: &LogSampler<'_>, case: &mut Case<'_>) -> Result<
     let is_only_slow = incident.symptoms == ["slow"];
     let alike = if is_only_slow { &logs.bad_periods.all } else { &logs.bad_periods.failed };
     let earlier: Vec<_> = alike.iter().map(|period| widen(*period, LEAD_MS)).collect();
-    let compare = move || log_lines::new_lines(&read, window, &earlier, !is_reported);
+    let shows_ordinary =
+        !is_reported && incident.symptoms != ["log-errors"] && incident.symptoms != ["blocked"];
+    let compare = move || log_lines::new_lines(&read, window, &earlier, shows_ordinary);
     incident.new_lines = tokio::task::spawn_blocking(compare)
         .await
         .map_err(|error| Fault::Internal(format!("could not compare the logs: {error}")))?;

@@ -43,7 +43,7 @@ impl Api {
     }
 
     /// Includes the time in which this server was down or had not joined yet.
-    pub(super) async fn read_history(&self, state: &ClusterState, query: Query) -> Result<Excerpt, Fault> {
+    pub(crate) async fn read_history(&self, state: &ClusterState, query: Query) -> Result<Excerpt, Fault> {
         let mut excerpt = self.read_own_history(query).await?;
         let Some((dialer, missing)) = self.dialer.as_ref().zip(missing_part(&excerpt, query)) else {
             return Ok(excerpt);

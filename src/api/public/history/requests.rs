@@ -37,13 +37,15 @@ struct Merge {
 }
 
 impl Api {
-    pub(super) async fn read_requests(
+    /// Of the archived requests, it reads only those that contain `text`.
+    pub(crate) async fn read_requests(
         &self,
         request: v1::RequestHistoryRequest,
+        text: &str,
     ) -> Result<impl Stream<Item = Result<v1::SearchLogsReply, Fault>> + Send + use<>, Fault> {
         let filter = Filter::new(request.clone())?;
         let tail = request.tail.filter(|_| filter.is_known_to_archives());
-        let archived = self.search_requests(v1::RequestHistoryRequest { tail, ..request.clone() })?;
+        let archived = self.search_requests(v1::RequestHistoryRequest { tail, ..request.clone() }, text)?;
 
         let state = self.store.view().state;
         let scope = Scope::of(&request.tenant)?;

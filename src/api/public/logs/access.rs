@@ -5,14 +5,16 @@ use super::search::{self, Plan};
 use crate::public::scope::Scope;
 use crate::public::workloads::target;
 use crate::{Api, Fault};
-use nodectl_logs::{NANOS_PER_MS, Query, RequestFilter, Tail, TailScope};
+use nodectl_logs::{NANOS_PER_MS, Pattern, Query, RequestFilter, Tail, TailScope};
 use nodectl_proto::v1;
 use tokio_stream::wrappers::ReceiverStream;
 
 impl Api {
+    /// Selects only the requests whose JSON contains `text`.
     pub(crate) fn search_requests(
         &self,
         request: v1::RequestHistoryRequest,
+        text: &str,
     ) -> Result<ReceiverStream<Result<v1::SearchLogsReply, Fault>>, Fault> {
         let scope = Scope::of(&request.tenant)?;
         let target = target::parse(&request.target)?;
@@ -35,6 +37,7 @@ impl Api {
             since_nanos: since_ms.unwrap_or(0).max(created_ms).saturating_mul(NANOS_PER_MS),
             until_nanos: until_ms.map(|ms| ms.saturating_add(1).saturating_mul(NANOS_PER_MS) - 1),
             tail: request.tail.map(|lines| Tail { lines, scope: TailScope::All }),
+            pattern: Pattern { text: text.to_owned(), ignores_case: false, is_fixed: true },
             requests: Some(RequestFilter { app_number: app.number.into(), only_problems }),
             ..Query::default()
         };

@@ -1,6 +1,8 @@
 //! The Logs service: search, retention and sinks. The archives are on the nodes; see `peer/logs.rs`.
 
 mod access;
+mod by_request;
+mod errors;
 mod nodes;
 mod redact;
 mod request;
@@ -8,7 +10,9 @@ mod sample;
 mod search;
 pub(crate) mod settings;
 pub(super) mod sinks;
+mod traceback;
 
+pub(super) use errors::ErrorSearch;
 pub(crate) use redact::Redactor;
 pub(super) use sample::{LogSampler, Schedule};
 
@@ -38,6 +42,13 @@ impl v1::logs_server::Logs for Api {
             Some(redactor) => redactor.hide_in_search(replies, matcher),
             None => replies,
         }))
+    }
+
+    async fn find_request(
+        &self,
+        request: Request<v1::FindRequestLogsRequest>,
+    ) -> Result<Response<v1::SearchLogsReply>, Status> {
+        Ok(Response::new(Box::pin(self.find_request_logs(request.into_inner())).await?))
     }
 
     async fn get_retention(

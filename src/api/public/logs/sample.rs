@@ -30,6 +30,7 @@ const LINES_MAX: usize = 2000;
 const PART_LINES_MAX: usize = 400;
 /// The rest of a line does not change its pattern.
 const LINE_BYTES_MAX: usize = 2000;
+const ARCHIVE_LAG_MS: u64 = 3000;
 /// The time for all searches for problems in one large log, in all incidents of a call.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(700);
 
@@ -182,6 +183,8 @@ impl<'a> LogSampler<'a> {
         if Instant::now() >= deadline {
             return Ok(found);
         }
+        let now_nanos = self.api.store.now().unix_ms * NANOS_PER_MS;
+        let until_nanos = query.until_nanos.unwrap_or(now_nanos).min(now_nanos);
         let opening = Box::pin(self.nodes.open(node, query));
         let Ok(opened) = timeout_at(deadline, opening).await else { return Ok(found) };
         let Opened { summary, mut pages } = opened?;
@@ -189,8 +192,11 @@ impl<'a> LogSampler<'a> {
         while found.lines.len() < lines_max {
             let Ok(page) = timeout_at(deadline, next_page(&mut pages)).await else { break };
             let Some(page) = page? else {
-                // An open gap means that the latest lines are not archived.
-                found.is_partial = summary.gaps.iter().any(|gap| gap.until_nanos == u64::MAX);
+                // An open gap means that the latest lines are not archived, which is always so for the last moments.
+                found.is_partial = summary.gaps.iter().any(|gap| {
+                    gap.until_nanos == u64::MAX
+                        && gap.from_nanos + ARCHIVE_LAG_MS * NANOS_PER_MS < until_nanos
+                });
                 break;
             };
             for line in page.lines.into_iter().take(lines_max - found.lines.len()) {

@@ -40,7 +40,17 @@ pub(super) async fn perform(
             let effect::NewDatabase { key, engine, members, image, memory_bytes, cpu_milli, origin, like } =
                 *new;
             let predecessor = state.app(&database.key).and_then(|app| state.base_release(app)).cloned();
-            let new = NewDatabase { key, engine, members, image, memory_bytes, cpu_milli, origin, like, predecessor };
+            let new = NewDatabase {
+                key,
+                engine,
+                members,
+                image,
+                memory_bytes,
+                cpu_milli,
+                origin,
+                like,
+                predecessor,
+            };
             api.create_database_with_id(new, id, shares_passwords.then_some(database)).await?;
         }
         DatabaseEffect::Remove => {

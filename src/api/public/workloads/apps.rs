@@ -339,7 +339,9 @@ impl v1::apps_server::Apps for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         let view = self.view(request.stale).await?;
-        let mut lines = self.explain(&view, &tenant, &request.target)?;
+        let explanation = self.explain(&view, &tenant, &request.target)?;
+        let mut lines = Box::pin(self.explain_evidence(&view.state, &tenant, &request.target)).await;
+        lines.extend(explanation);
         lines.extend(Box::pin(self.explain_clients(&view.state, &request.tenant, &request.target)).await);
         Ok(Response::new(v1::WhyReply { lines }))
     }

@@ -60,6 +60,9 @@ fn print(out: &Out, app: &str, reply: &IncidentsReply) -> anyhow::Result<()> {
             reply.incidents.len()
         ))?;
     }
+    for warning in &reply.warnings {
+        out.line(format!("warning: {}", plain(warning)))?;
+    }
     for period in &reply.unmeasured {
         out.line(format!("no server recorded metrics from {}", describe_period(*period)))?;
     }
@@ -184,6 +187,7 @@ fn to_json(app: &str, reply: &IncidentsReply) -> Value {
         "omitted": reply.omitted,
         "maintenance": reply.maintenance,
         "clients": reply.clients,
+        "warnings": reply.warnings,
         "unmeasured": reply.unmeasured.iter().copied().map(period_to_json).collect::<Value>(),
     })
 }

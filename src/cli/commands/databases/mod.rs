@@ -1,5 +1,6 @@
 //! `nodectl db`: managed Postgres and Valkey databases.
 
+mod activity;
 mod archive;
 mod attach;
 pub(crate) mod change;
@@ -41,7 +42,7 @@ pub enum Verb {
     /// List databases
     #[command(after_help = "Example:\n  nodectl db ls -o json")]
     Ls(ReadArguments),
-    /// Show a database's connections, size, members and backups
+    /// Show a database's connections, locks, slow statements, size, members and backups
     #[command(after_help = "Example:\n  nodectl db show main")]
     Show(status::StatusArguments),
     /// Give an app the database's URL, and roll the app out
@@ -60,6 +61,9 @@ pub enum Verb {
         nodectl db connect main --superuser -c 'CREATE EXTENSION vector'\n  nodectl db connect cache GET visits"
     )]
     Connect(session::ConnectArguments),
+    /// End a Postgres session, such as one that holds a lock; its transaction is rolled back
+    #[command(after_help = "Example:\n  nodectl db kill main 4711")]
+    Kill(activity::KillArguments),
     /// Print the URL that apps connect with, including the password
     #[command(
         after_help = "Example:\n  nodectl db url main --host 127.0.0.1     for `nodectl app port-forward`"
@@ -142,6 +146,7 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Attach(args) => attach::attach(args, &client).await,
         Verb::Detach(args) => attach::detach(args, &client).await,
         Verb::Connect(args) => session::connect(args, client).await,
+        Verb::Kill(args) => activity::kill(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Url(args) => session::url(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Password(args) => password::run(args, &client).await,
         Verb::User(verb) => users::run(verb, &client).await.map(|()| ExitCode::SUCCESS),

@@ -1,10 +1,12 @@
 //! `db ls` and `db show`.
 
-use super::{fetch, fetch_one, parse_name};
+use super::{activity, fetch, fetch_one, parse_name};
 use crate::client::Client;
 use crate::output::{Cell, Out, ReadArguments, Table, Tone, plain, units};
 use clap::Args;
-use nodectl_proto::v1::{DatabaseBackupSummary, DatabaseMember, DatabaseStatus, DatabaseUsage};
+use nodectl_proto::v1::{
+    DatabaseActivity, DatabaseBackupSummary, DatabaseMember, DatabaseStatus, DatabaseUsage,
+};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -37,6 +39,9 @@ pub(crate) struct DatabaseView {
     backups: BackupsView,
     settings: BTreeMap<String, String>,
     usage: Option<UsageView>,
+    /// Only `db show` asks for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    activity: Option<serde_json::Value>,
     warnings: Vec<String>,
     url_secret: String,
     created_at: String,
@@ -114,14 +119,16 @@ pub async fn show(args: StatusArguments, client: &Client) -> anyhow::Result<()> 
     let out = Out::new(args.read.output);
     out.note_age(args.read.stale);
     let status = fetch_one(client, &args.name, args.read.stale).await?;
+    let activity = activity::fetch(&out, client, &status).await?;
     if out.is_json() {
-        return out.json(&DatabaseView::from(status));
+        let activity = activity.as_ref().map(activity::to_json);
+        return out.json(&DatabaseView { activity, ..DatabaseView::from(status) });
     }
 
     let (name, state) =
         (out.paint.paint(Tone::Bold, &status.name), out.paint.paint(tone(&status.state), &status.state));
     out.line(format!("{name}  {} {}  {state}", status.engine, plain(&status.version)))?;
-    for (label, text) in facts(&status).into_iter().filter(|(_, text)| !text.is_empty()) {
+    for (label, text) in facts(&status, activity.as_ref()).into_iter().filter(|(_, text)| !text.is_empty()) {
         out.line(format!("  {label:<10}{}", plain(&text)))?;
     }
 
@@ -140,10 +147,11 @@ pub async fn show(args: StatusArguments, client: &Client) -> anyhow::Result<()> 
         ]);
     }
     out.line("")?;
-    out.table(&table)
+    out.table(&table)?;
+    activity.map_or(Ok(()), |activity| activity::print(&out, &status.name, &activity))
 }
 
-fn facts(status: &DatabaseStatus) -> Vec<(&'static str, String)> {
+fn facts(status: &DatabaseStatus, activity: Option<&DatabaseActivity>) -> Vec<(&'static str, String)> {
     let address =
         |host: &str| if host.is_empty() { String::new() } else { format!("{host}:{}", status.port) };
     let apps: Vec<String> =
@@ -166,6 +174,7 @@ fn facts(status: &DatabaseStatus) -> Vec<(&'static str, String)> {
             ),
         ),
         ("data", status.usage.as_ref().map(describe_data).unwrap_or_default()),
+        ("memory", activity.and_then(|it| Some(it.memory.as_ref()?.summary.clone())).unwrap_or_default()),
         ("clients", status.usage.as_ref().map(describe_clients).unwrap_or_default()),
         ("warning", status.warnings.join("; ")),
         ("settings", describe_settings(status)),
@@ -264,6 +273,7 @@ impl From<DatabaseStatus> for DatabaseView {
             },
             settings: status.settings.unwrap_or_default().values,
             usage: status.usage.map(UsageView::from),
+            activity: None,
             warnings: status.warnings,
             url_secret: status.url_secret,
             created_at: units::rfc3339(status.created_at_ms),

@@ -6,6 +6,7 @@ mod certificates;
 mod checks;
 mod cluster;
 mod databases;
+mod evidence;
 mod operations;
 mod services;
 mod standbys;
@@ -13,12 +14,13 @@ mod standbys;
 pub(super) use certificates::Certificates;
 
 use super::records::{Alert, Records};
+use crate::evidence::Findings;
 use crate::usage::RecentRequests;
 use cluster::Outages;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{
     APP_RULES, AUTHENTICATOR_MISSING, AlertSpec, BACKUP_FAILED, BACKUP_LATE, CERTIFICATE_MISSING, CRASH_LOOP,
-    DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM, TOO_FEW_REPLICAS, UPTEST_FAILED,
+    DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM, TOO_FEW_REPLICAS, UPTEST_FAILED, WORKER_ERRORS,
 };
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::ids::AppKey;
@@ -30,6 +32,8 @@ pub(super) const RECEIVER_FAILING: &str = Kind::ReceiverFailing.as_str();
 pub const DATABASE_DOWN: &str = "database-down";
 const DATABASE_DEGRADED: &str = "database-degraded";
 const DATABASE_CONNECTIONS: &str = "database-connections";
+const DATABASE_LOCKED: &str = "database-locked";
+const DATABASE_MEMORY: &str = "database-memory";
 const DATABASE_DISK: &str = "database-disk";
 const DATABASE_WRAPAROUND: &str = "database-wraparound";
 const OPERATION_BLOCKED: &str = "operation-blocked";
@@ -44,6 +48,7 @@ pub(super) struct Inputs<'a> {
     pub records: &'a Records,
     pub certificates: &'a Certificates,
     pub requests: &'a dyn Fn(&AppKey) -> RecentRequests,
+    pub findings: &'a Findings,
     /// A new leader may have few request samples.
     pub led_for: Duration,
     pub now: Timestamp,
@@ -74,6 +79,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     apps::evaluate(inputs, &outages, &mut found);
     backups::evaluate(inputs, &outages, &mut found);
     databases::evaluate(inputs, &outages, &mut found);
+    evidence::evaluate(inputs, &mut found);
     operations::evaluate(inputs, &mut found);
     standbys::evaluate(inputs, &mut found);
     checks::jobs(inputs, &outages, &mut found);
@@ -109,6 +115,9 @@ pub fn rule_names() -> impl Iterator<Item = &'static str> {
         DATABASE_DEGRADED,
         DATABASE_CONNECTIONS,
         DATABASE_DISK,
+        DATABASE_LOCKED,
+        DATABASE_MEMORY,
+        WORKER_ERRORS,
         DATABASE_WRAPAROUND,
         OPERATION_BLOCKED,
         standbys::LATE,
@@ -127,6 +136,13 @@ pub fn fix(alert: &Alert) -> String {
         TOO_FEW_REPLICAS | DATABASE_DOWN | DATABASE_DEGRADED => format!("run `nodectl why {subject}`"),
         DATABASE_CONNECTIONS => {
             format!("make its apps' pools smaller, or run `nodectl db set {subject} max_connections=N`")
+        }
+        DATABASE_LOCKED => {
+            format!("run `nodectl why {subject}`, which prints the command that ends the session")
+        }
+        DATABASE_MEMORY => format!("delete keys, or run `nodectl db resize {subject} --memory SIZE`"),
+        WORKER_ERRORS => {
+            format!("run `nodectl why {app} --since 1h`; `nodectl rollback -a {app}` undoes a deploy")
         }
         DATABASE_DISK => format!("free space on the nodes in `nodectl db show {subject}`, or delete data"),
         DATABASE_WRAPAROUND => format!(

@@ -137,6 +137,7 @@ impl Cluster {
                 Some(totals) => RecentRequests { totals, latest: totals, ..RecentRequests::default() },
                 None => self.usage.recent_requests(app),
             },
+            findings: self.usage.findings(),
             led_for,
             now,
         })
