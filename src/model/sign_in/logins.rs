@@ -300,6 +300,28 @@ mod tests {
     }
 
     #[test]
+    fn groups_and_invitations_add_up_unless_the_invitation_is_older() {
+        let state = &mut cluster();
+        set(state, "sign-in/role/default/shop", r#"{"qa": "deployer"}"#);
+        let grants = |state: &ClusterState| -> Vec<String> {
+            state.operators[&1].memberships.iter().flatten().map(|held| held.grant.to_string()).collect()
+        };
+
+        sign_in(state, 1, "a", &["staff", "qa"]);
+        assert_eq!(grants(state), ["viewer of default", "deployer of default/shop"]);
+
+        for (adds_to_groups, expected) in
+            [(true, &["viewer of default", "deployer of default/shop"][..]), (false, &["viewer of default"])]
+        {
+            let grant = Grant { tenant: TenantName::default_tenant(), role: Role::Viewer, app: None };
+            let invited = Membership { grant, token: "t".into(), expires_at: None, adds_to_groups };
+            Arc::make_mut(state.operators.get_mut(&1).unwrap()).memberships = Some(vec![invited]);
+            sign_in(state, 1, "a", &["qa"]);
+            assert_eq!(grants(state), expected);
+        }
+    }
+
+    #[test]
     fn same_name_or_a_group_named_like_an_address_takes_over_nobody() {
         let state = &mut cluster();
         sign_in(state, 1, "a", &["ops"]);

@@ -91,7 +91,7 @@ impl ClusterState {
             TenantChange::SetGrant { user, tenant, app, role } => {
                 let Some(before) = self.operators.get(user) else { return BTreeSet::new() };
                 // A change that is refused leaves no tokens.
-                let Ok(after) = before.with_grant(tenant, app.as_ref(), *role) else {
+                let Ok(after) = before.with_grant(tenant, app.as_ref(), *role, self.now) else {
                     return BTreeSet::new();
                 };
                 return self.tokens_left_by(before, Some(&after));

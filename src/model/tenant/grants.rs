@@ -8,6 +8,7 @@ use crate::cluster::members::Operator;
 use crate::command::{Rejection, Reply};
 use crate::ids::{AppName, TenantName};
 use crate::sign_in::GROUP_TOKEN;
+use crate::time::Timestamp;
 use std::sync::Arc;
 
 impl Operator {
@@ -19,10 +20,16 @@ impl Operator {
         tenant: &TenantName,
         app: Option<&AppName>,
         role: Option<Role>,
+        now: Timestamp,
     ) -> Result<Operator, Rejection> {
         let mut memberships = self.memberships.clone().unwrap_or_default();
         if self.grant_in(tenant).is_none() {
             return Err(not_a_member(&self.label(), tenant));
+        }
+
+        // An expired role must not pass for the new one.
+        if memberships.iter().any(|held| held.grant.tenant == *tenant && !held.has_expired(now)) {
+            memberships.retain(|held| !held.has_expired(now));
         }
 
         let is_own = |held: &Membership| held.grant.tenant == *tenant && held.token != GROUP_TOKEN;
@@ -67,7 +74,7 @@ impl ClusterState {
         role: Option<Role>,
     ) -> Result<Reply, Rejection> {
         let before = self.user(id)?;
-        let user = before.with_grant(tenant, app, role)?;
+        let user = before.with_grant(tenant, app, role, self.now)?;
         if user == before {
             return Ok(Reply::Unchanged);
         }

@@ -255,6 +255,11 @@ fn authorize_and_annotate(
         ImageScope::of_request(name)?
     };
 
+    // Another server would take no grants for those of an administrator.
+    if scope.apps().is_some_and(|apps| apps.is_empty()) {
+        return Err(Fault::Denied(format!("you may deploy no app of tenant {}", scope.tenant)));
+    }
+
     let mut grants = scope.to_grants().into_iter().map(|grant| v1::Grant::from(&grant));
     *name = scope.tenant.to_string();
     *grant = grants.next();

@@ -6,7 +6,7 @@ use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::members::Operator;
-use nodectl_model::ids::{AppName, TenantName};
+use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Grant, Membership, Rights};
 use nodectl_pki::hash_of_secret;
@@ -91,6 +91,8 @@ impl Api {
         let state = self.view(false).await?.state;
         let user = find_user(users_of(&state, tenant.as_ref()), &request.user)?;
         let (tenant, app) = choose_grant(user, tenant.as_ref(), &request.app, request.is_tenant_role)?;
+        let named = app.clone().map(|app| AppKey { tenant: tenant.clone(), app });
+        let missing = named.filter(|key| !request.app.is_empty() && state.app(key).is_none());
         let change =
             if state.feature_level < LEVEL_8 && user.grant_in(&tenant).is_some_and(|it| it.app == app) {
                 TenantChange::SetRole { user: user.id, tenant: tenant.clone(), role }
@@ -98,8 +100,10 @@ impl Api {
                 state.require_level(LEVEL_8, "a second role in a tenant")?;
                 TenantChange::SetGrant { user: user.id, tenant: tenant.clone(), app, role: Some(role) }
             };
-        let (departure, warnings, after) =
+        let (departure, mut warnings, after) =
             self.depart(&state, user, change, &request.keep_tokens, request.force).await?;
+        warnings
+            .extend(missing.map(|key| format!("there is no app {key} yet; the role applies once there is")));
 
         let changed = user_view(after.operators.get(&user.id).map_or(user, |user| &**user), Some(&tenant));
         Ok(v1::SetRoleReply { user: Some(changed), warnings, departure: Some(departure) })

@@ -5,12 +5,14 @@ mod controls;
 mod databases;
 mod departures;
 mod dependencies;
+mod grants;
 mod members;
 mod passwords;
 mod revocation;
 mod scoping;
 mod self_service;
 mod sensitive;
+mod staging;
 pub(super) mod table;
 
 use super::access::{World, world};

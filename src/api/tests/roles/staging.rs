@@ -1,0 +1,111 @@
+//! A viewer of the tenant who deploys staging gets staging's database, and nothing of production.
+
+use super::*;
+
+const PRODUCTION: &str = "app = 'shop'\ndatabases = ['main']\nconfig = ['live']\nenv.PLAIN = 'hunter2'\n\
+    env.KEY = { secret = 'stripe' }\npublish.KEY = { secret = 'stripe' }\n\
+    network.callers = 'declared'\n[process.web]\nport = 80\n[[route]]\nhost = 'shop.test'";
+const STAGING: &str = "app = 'staging'\nenv.PLAIN = 'sandbox'\nprocess.web.port = 80\n";
+/// Each line would give staging a part of production.
+const REACHES: [&str; 7] = [
+    "databases = { OTHER_URL = 'main' }",
+    "depends_on = ['main']",
+    "depends_on = ['shop']",
+    "config = ['live']",
+    "env.KEY = { secret = 'stripe' }",
+    "route = [{ host = 'shop.test', path = '/login' }]",
+    "route = [{ host = 'staging.test', forward_auth = 'http://shop.internal/export' }]",
+];
+
+/// The owner, and the deployer of staging.
+async fn team() -> (World, User, User) {
+    let world = two_tenants().await;
+    let image = ImageRecord {
+        digest: world.host.add_image_with_variable("VALKEY_VERSION=9.0.0"),
+        size_bytes: 1,
+        platform: "linux/amd64".into(),
+        loaded_at: clock::now(),
+        provenance: None,
+        variants: Default::default(),
+    };
+    world.apply(Action::SetImage { tenant: tenant("billing"), name: "valkey/valkey:9".into(), image });
+
+    let owner = world.user(grant("billing", Role::Owner, None)).await;
+    for name in ["main", "scratch"] {
+        owner.ok("Databases/Create", json!({"engine": "valkey", "name": name})).await;
+    }
+    owner.ok("Secrets/Set", json!({"name": "stripe", "value": "aHVudGVyMg=="})).await;
+    owner.ok("Config/Change", json!({"key": {"set": "live"}, "set": {"MODE": "hunter2"}})).await;
+    owner.ok("Databases/Attach", json!({"name": "scratch", "app": "staging"})).await;
+    owner.ok("Apps/Deploy", deploying(PRODUCTION)).await;
+
+    let developer = world.viewer_who_deploys(&["staging"]).await;
+    developer.ok("Apps/Deploy", deploying(STAGING)).await;
+    (world, owner, developer)
+}
+
+#[tokio::test]
+async fn values_are_shown_only_for_the_app_that_the_user_deploys() {
+    let (_world, _, developer) = team().await;
+    for (app, value, is_shown) in [("staging", "sandbox", true), ("shop", "hunter2", false)] {
+        for (method, request) in
+            [("Config/Show", json!({"key": {"app": app}})), ("Apps/Status", json!({"target": app}))]
+        {
+            let reply = developer.ok(method, request).await;
+            assert_eq!(reply.contains(value), is_shown, "{method}: {reply}");
+        }
+    }
+
+    for method in table::public_methods().into_iter().filter(|it| table::is_allowed("viewer+app", it)) {
+        let request = table::about_shop(&descriptor(&method).input());
+        if !["Apps/WatchDeployment", "Waits/ForRemoval"].contains(&method.as_str()) {
+            let reply = format!("{:?}", developer.call(&method, request).await);
+            assert!(!reply.contains("hunter2"), "{method}: {reply}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_grant_covers_a_database_until_another_app_uses_it() {
+    let (world, owner, developer) = team().await;
+    let ci = world.user(grant("billing", Role::Deployer, Some("staging"))).await;
+    let listed = ci.ok("Databases/List", json!({})).await;
+    assert!(listed.contains("scratch") && !listed.contains("main.internal"), "{listed}");
+
+    for user in [&developer, &ci] {
+        user.ok("Databases/GetLogin", json!({"name": "scratch"})).await;
+        user.is_denied("Databases/GetLogin", json!({"name": "main"}), "needs the role deployer").await;
+        user.is_denied("DatabaseArchives/Fork", json!({"name": "main", "new_name": "copy"}), "limited").await;
+        let restore = json!({"name": "main", "new_name": "scratch", "replaces_new": true});
+        user.is_denied("DatabaseAdmin/Restore", restore, "for app billing/main").await;
+    }
+
+    owner.ok("Apps/Deploy", deploying("app = 'report'\ndepends_on = ['scratch']")).await;
+    developer.is_denied("Databases/GetLogin", json!({"name": "scratch"}), "needs the role deployer").await;
+}
+
+#[tokio::test]
+async fn neither_a_manifest_nor_a_rollback_reaches_production() {
+    for line in REACHES {
+        let (_world, owner, developer) = team().await;
+        let reaching = deploying(&format!("{STAGING}{line}"));
+        developer.is_denied("Apps/Deploy", reaching.clone(), "limited to app staging").await;
+
+        // Once the owner has deployed it, it may stay.
+        owner.ok("Apps/Deploy", reaching.clone()).await;
+        developer.ok("Apps/Deploy", reaching.clone()).await;
+
+        owner.ok("Apps/Deploy", deploying(&STAGING.replace("sandbox", "withdrawn"))).await;
+        developer.is_denied("Apps/Deploy", reaching, "limited to app staging").await;
+        let rollback = json!({"app": "staging", "release": 2, "force": true, "with_secrets": true});
+        developer.is_denied("Apps/Rollback", rollback, "limited to app staging").await;
+    }
+}
+
+#[tokio::test]
+async fn a_deployer_of_two_apps_connects_them() {
+    let world = two_tenants().await;
+    let developer = world.viewer_who_deploys(&["web", "search"]).await;
+    developer.ok("Apps/Deploy", deploying("app = 'search'")).await;
+    developer.ok("Apps/Deploy", deploying("app = 'web'\ndepends_on = ['search']")).await;
+}
