@@ -31,7 +31,7 @@ pub(super) fn write_server(
 }
 
 /// `/site/…`, each file with the hash of its content.
-pub(super) fn write_site(to: &mut dyn Write, dir: &Path, items: &[Item]) -> io::Result<()> {
+pub(super) fn write_site(to: &mut dyn Write, dir: &Path, items: &[&Item]) -> io::Result<()> {
     let mut archive = builder(to);
     let mut top = header(EntryType::Directory, 0o755, 0);
     archive.append_data(&mut top, SITE, io::empty())?;

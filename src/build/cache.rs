@@ -1,4 +1,4 @@
-//! A node's build cache: the layers that steps produced, and the directories of cache mounts.
+//! A node's build cache: the layers that steps produced, the directories of cache mounts, and the mirrors of sources.
 //!
 //! ```text
 //! ROOT/ID/data/        the content
@@ -7,6 +7,7 @@
 //! A directory without `entry.json` is temporary or incomplete, and is deleted at the next start.
 
 use super::layer;
+use super::mirror::Index;
 use nodectl_base::clock;
 use nodectl_runtime::remove_all;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
 
 const RECORD_FILE: &str = "entry.json";
+/// Bounds the memory of the mirrors' indexes to about 100 MB.
+const MIRRORED_FILES_MAX: usize = 400_000;
 
 pub struct Cache {
     root: PathBuf,
@@ -63,6 +66,9 @@ pub(super) struct Record {
     pub archive: Option<(String, u64)>,
     #[serde(skip)]
     is_dirty: bool,
+    /// Set for a mirror, which is never saved.
+    #[serde(skip)]
+    mirror: Option<Index>,
 }
 
 impl Cache {
@@ -87,7 +93,8 @@ impl Cache {
         fs::create_dir(&directory)?;
         let entry = Entry { directory, record: Mutex::default() };
         fs::create_dir(entry.data())?;
-        layer::Attributes::directory((0, 0)).apply(&entry.data())?;
+        let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        layer::Attributes::directory(if owner.0 == 0 { (0, 0) } else { owner }).apply(&entry.data())?;
         Ok(entry)
     }
 
@@ -107,6 +114,37 @@ impl Cache {
         let entry = Arc::new(entry);
         self.entries().push(touch(&entry));
         entry
+    }
+
+    /// Removes a mirror from the cache, until its user inserts it again.
+    pub(super) fn take_mirror(&self, key: &str) -> Option<(Entry, Index)> {
+        let mut entries = self.entries();
+        let position = entries.iter().rposition(|entry| is_idle(entry) && entry.record().key == key)?;
+        let entry = Arc::into_inner(entries.remove(position))?;
+        let index = entry.record().mirror.take()?;
+        Some((entry, index))
+    }
+
+    /// Replaces any other mirror with this key, and evicts the oldest ones if there are too many files.
+    pub(super) fn insert_mirror(&self, key: &str, entry: Entry, index: Index) {
+        let mut files = index.len();
+        entry.record().key = key.to_owned();
+        entry.record().used_at_ms = clock::now().unix_ms;
+        entry.record().mirror = Some(index);
+
+        let mut entries = self.entries();
+        let count = |entry: &Entry| entry.record().mirror.as_ref().map_or(0, Index::len);
+        files += entries.iter().map(|other| count(other)).sum::<usize>();
+        let evicted = entries.extract_if(.., |other| {
+            let evicts = count(other) > 0 && (files > MIRRORED_FILES_MAX || other.record().key == key);
+            files -= if evicts { count(other) } else { 0 };
+            evicts
+        });
+        let evicted: Vec<_> = evicted.collect();
+        entries.push(Arc::new(entry));
+        // Deleting them is slow.
+        drop(entries);
+        drop(evicted);
     }
 
     /// Makes new and changed entries survive a restart. Entries in use are left for a later call.

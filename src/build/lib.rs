@@ -5,7 +5,7 @@
 //! holds our own file server and the folder (`site.rs` reads the folder, `archive.rs`
 //! writes the layers, `server/` is what runs inside).
 //!
-//! The image has two layers, so that a change to the site does not carry the server along:
+//! The server has a layer of its own, and a large site has several (`groups.rs`), so that a change stores little:
 //! ```text
 //! /nodectl      this very program, with its shared libraries in /lib if it has any
 //! /site/…       the folder
@@ -18,7 +18,9 @@ pub mod code;
 pub mod dockerfile;
 mod elf;
 pub mod executor;
+mod groups;
 pub mod layer;
+pub mod mirror;
 pub mod private_files;
 pub mod retained;
 mod server;
@@ -33,12 +35,14 @@ mod upload;
 
 pub use server::static_server_at;
 pub use server::static_server_main;
-pub use upload::static_site_archive;
+pub use upload::{static_site_archive, static_site_list};
 
-use nodectl_images::{Imported, Limits, Store};
+use mirror::Index;
+use nodectl_images::{Imported, Limits, NewLayer, Platform, Store};
 use nodectl_project::private_files::LEFT_OUT_LABEL;
 use nodectl_project::{glob, ignore, staticfile};
 use serde_json::json;
+use site::Item;
 use std::path::{Path, PathBuf};
 
 /// Where the folder is inside the image.
@@ -67,6 +71,8 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
+    #[error("could not receive the site: {0}")]
+    Upload(executor::Failure),
     #[error(transparent)]
     Images(#[from] nodectl_images::Error),
 }
@@ -87,6 +93,18 @@ pub fn static_site(
     server: &Path,
     limits: &Limits,
 ) -> Result<Imported, Error> {
+    site_with_index(store, dir, downloads, server, limits, &mut Index::default())
+}
+
+/// `index` has the hashes of the files that need not be read, and the layers that need not be written.
+fn site_with_index(
+    store: &Store,
+    dir: &Path,
+    downloads: &[String],
+    server: &Path,
+    limits: &Limits,
+    index: &mut Index,
+) -> Result<Imported, Error> {
     let mut items = site::read(dir, limits)?;
     let left_out = private_files::take_out(dir, &mut items, downloads)?;
     let libraries = elf::dependencies(server)?;
@@ -105,28 +123,43 @@ pub fn static_site(
         config["Labels"][staticfile::PROTECTED_LABEL] = json!("true");
     }
 
-    let server_layer = |to: &mut dyn std::io::Write| archive::write_server(to, server, &libraries);
-    let site_layer = |to: &mut dyn std::io::Write| archive::write_site(to, dir, &items);
-    let what = dir.display().to_string();
+    // Trial mode executes nothing from an image, and copying the server would take most of a deploy's time.
+    let mut layers = Vec::new();
+    let mut server_inputs = None;
     if nodectl_base::trial::is_enabled() {
         let port = format!("{}/tcp", nodectl_model::cluster::trial::SITE_PORT);
         config["ExposedPorts"] = json!({ port: {} });
-        // Trial mode executes nothing from an image, and copying the server would take most of a deploy's time.
-        return Ok(store.assemble(&what, &[&site_layer], &config, limits)?);
+    } else {
+        let inputs = server_layer::Inputs::read(libraries.values().map(PathBuf::as_path).chain([server]))?;
+        let known = inputs.known_layer().map(|layer| (layer.blob, layer.blob_bytes));
+        layers.push(NewLayer { known, write: Box::new(|to| archive::write_server(to, server, &libraries)) });
+        server_inputs = Some(inputs);
     }
 
-    let inputs = server_layer::Inputs::read(libraries.values().map(PathBuf::as_path).chain([server]))?;
-    let image = store.assemble_reusing(
-        &what,
-        inputs.known_layer(),
-        &[&server_layer, &site_layer],
-        &config,
-        limits,
-    )?;
-
-    if let Some(layer) = store.image(&image.manifest)?.layers.first() {
-        inputs.remember(layer.clone());
+    let entries: Vec<(&Path, u64)> =
+        items.iter().map(|item| (item.path.as_path(), item.size_bytes)).collect();
+    let groups = groups::divide(&entries, layers.len()).unwrap_or_else(|| vec![(0..items.len()).collect()]);
+    let mut fingerprints = Vec::new();
+    for group in groups {
+        let group: Vec<&Item> = group.into_iter().map(|position| &items[position]).collect();
+        let fingerprint = site::fingerprint(dir, &group, index)?;
+        let known = index.layers.get(&fingerprint).cloned();
+        layers.push(NewLayer { known, write: Box::new(move |to| archive::write_site(to, dir, &group)) });
+        fingerprints.push(fingerprint);
     }
+
+    let platform = Platform::of_this_machine();
+    // Without a creation time, which would give every build a different digest.
+    let document = json!({ "architecture": platform.architecture, "os": platform.os, "config": config });
+    let image = store.extend(&[], &layers, document)?;
+
+    let mut stored = store.image(&image.manifest)?.layers.into_iter();
+    if let Some(inputs) = server_inputs
+        && let Some(layer) = stored.next()
+    {
+        inputs.remember(layer);
+    }
+    index.layers = fingerprints.into_iter().zip(stored.map(|layer| (layer.blob, layer.blob_bytes))).collect();
     Ok(image)
 }
 

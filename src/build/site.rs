@@ -1,6 +1,7 @@
-//! Selects the files of a directory that belong to a static site. Reads only metadata.
+//! Selects the files of a directory that belong to a static site.
 
 use super::Error;
+use super::mirror::Index;
 use nodectl_images::Limits;
 use nodectl_project::staticfile::AUTH_FILE;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
@@ -16,6 +17,8 @@ pub(super) struct Item {
     /// Relative to the folder.
     pub path: PathBuf,
     pub kind: ItemKind,
+    /// 0 unless it is a file.
+    pub size_bytes: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -46,12 +49,14 @@ pub(super) fn read(dir: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
             }
 
             let path = parent.join(entry.file_name());
-            let kind = kind(&root, dir, &path)?;
+            let metadata = entry.metadata().map_err(io("look at", &entry.path()))?;
+            let size_bytes = if metadata.is_file() { metadata.len() } else { 0 };
+            let kind = kind(&root, dir, &path, metadata.file_type())?;
             if kind == ItemKind::Folder {
                 pending.push(path.clone());
             }
 
-            items.push(Item { path, kind });
+            items.push(Item { path, kind, size_bytes });
             if items.len() as u64 * 2 > limits.max_layer_entries {
                 let problem = format!("it has more than {} files", limits.max_layer_entries / 2);
                 return Err(Error::NotForASite { path: dir.to_owned(), problem });
@@ -63,17 +68,28 @@ pub(super) fn read(dir: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
     Ok(items)
 }
 
+/// Identifies the layer of these items.
+pub(super) fn fingerprint(dir: &Path, items: &[&Item], index: &Index) -> Result<String, Error> {
+    let mut hasher = blake3::Hasher::new();
+    for item in items {
+        hasher.update(format!("{:?}", (&item.path, &item.kind)).as_bytes());
+        if item.kind == ItemKind::File {
+            let file = dir.join(&item.path);
+            hasher.update(&index.hash(&file).map_err(io("read", &file))?);
+        }
+    }
+    Ok(hasher.finalize().to_string())
+}
+
 /// Names that start with a dot are tools' and secrets, but for the one that the web uses
 /// (RFC 8615). `Staticfile.auth` holds password hashes.
 pub(super) fn is_left_out(name: &OsStr) -> bool {
     (name.as_bytes().starts_with(b".") && name != ".well-known") || name == AUTH_FILE
 }
 
-fn kind(root: &File, dir: &Path, path: &Path) -> Result<ItemKind, Error> {
+fn kind(root: &File, dir: &Path, path: &Path, kind: fs::FileType) -> Result<ItemKind, Error> {
     let full = dir.join(path);
     let not = |problem: &str| Error::NotForASite { path: full.clone(), problem: problem.to_owned() };
-    let metadata = fs::symlink_metadata(&full).map_err(io("look at", &full))?;
-    let kind = metadata.file_type();
     if kind.is_dir() {
         Ok(ItemKind::Folder)
     } else if kind.is_file() {

@@ -1,8 +1,9 @@
 //! Extracts an uploaded tar of a static site and builds its image.
 
-use super::{Error, static_site};
+use super::mirror::Mirror;
+use super::{Error, site_with_index, static_site};
 use nodectl_images::{Imported, Limits, Store};
-use nodectl_project::source::check_depth;
+use nodectl_project::source::{UPLOAD_BYTES_MAX, check_depth};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
@@ -30,6 +31,21 @@ pub fn static_site_archive(
         })?;
     lay_out(archive, dir.path(), limits)?;
     static_site(store, dir.path(), downloads, server, limits)
+}
+
+/// As [`static_site_archive`], for a list of files that refers to those of `mirror`.
+pub fn static_site_list(
+    store: &Store,
+    list: &Path,
+    mut mirror: Mirror,
+    downloads: &[String],
+    server: &Path,
+    limits: &Limits,
+) -> Result<Imported, Error> {
+    let file =
+        File::open(list).map_err(|source| Error::Io { action: "open", path: list.to_owned(), source })?;
+    mirror.update(&mut io::BufReader::new(file), UPLOAD_BYTES_MAX, false).map_err(Error::Upload)?;
+    site_with_index(store, &mirror.directory(), downloads, server, limits, &mut mirror.index)
 }
 
 fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {

@@ -7,6 +7,7 @@ pub mod compose;
 pub mod dockerfile;
 pub mod domain;
 pub mod dotenv;
+pub mod file_list;
 pub mod frameworks;
 pub mod git_ignore;
 pub mod glob;

@@ -1,21 +1,24 @@
 //! The client's half of a build: selects the files of a source directory and packs them.
 
 use super::build_access;
+use super::file_list::{self, Body, Header, KnownFiles};
 use super::git_ignore::GitIgnore;
 use super::ignore::Ignore;
 pub use super::languages::recognizes as suits_buildpack;
 use super::listing::{self, Listing};
 use super::own_output::is_own_output;
 use nodectl_model::syntax::text;
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
+use std::sync::OnceLock;
 
 /// The top of a commit that a server has checked out. No repository around it belongs to the source.
 pub const ROOT_VARIABLE: &str = "NODECTL_SOURCE_ROOT";
 /// For a build context and for a static site.
-const UPLOAD_BYTES_MAX: u64 = 4 << 30;
+pub const UPLOAD_BYTES_MAX: u64 = 4 << 30;
 /// An image's paths have at most 256 components, and a static site lies in a directory of the image.
 const DEPTH_MAX: usize = 255;
 const TEXT_BYTES_MAX: u64 = 1 << 20;
@@ -26,6 +29,8 @@ const CHECKOUT_BITS: u32 = 0o2022;
 pub struct Context {
     root: PathBuf,
     entries: Vec<(PathBuf, Metadata)>,
+    /// Those that [`Context::content_hashes`] has computed.
+    file_hashes: OnceLock<BTreeMap<PathBuf, file_list::Hash>>,
     pub size_bytes: u64,
     /// A reason why it may have other files than the user expects.
     pub warning: Option<String>,
@@ -164,7 +169,13 @@ impl Context {
     }
 
     fn scan(root: &Path, rules: &Ignore, mut git: Option<GitIgnore>) -> io::Result<Self> {
-        let mut context = Self { root: root.to_owned(), entries: Vec::new(), size_bytes: 0, warning: None };
+        let mut context = Self {
+            root: root.to_owned(),
+            entries: Vec::new(),
+            file_hashes: OnceLock::new(),
+            size_bytes: 0,
+            warning: None,
+        };
         let mut pending = vec![PathBuf::new()];
         while let Some(directory) = pending.pop() {
             let host = root.join(&directory);
@@ -239,6 +250,7 @@ impl Context {
 
         let mut portable = blake3::Hasher::new();
         let mut exact = blake3::Hasher::new();
+        let mut file_hashes = BTreeMap::new();
         for (name, metadata) in entries {
             let path = self.root.join(name);
             let mut content = blake3::Hasher::new();
@@ -246,6 +258,7 @@ impl Context {
                 content.update(fs::read_link(&path).map_err(at(&path))?.as_os_str().as_encoded_bytes());
             } else if metadata.is_file() {
                 content.update_reader(File::open(&path).map_err(at(&path))?).map_err(at(&path))?;
+                file_hashes.insert(name.clone(), content.finalize().into());
             }
 
             let mode = metadata.mode();
@@ -256,7 +269,38 @@ impl Context {
             }
         }
 
+        self.file_hashes.get_or_init(|| file_hashes);
         Ok(ContentHashes { portable: portable.finalize(), exact: exact.finalize() })
+    }
+
+    pub fn is_worth_listing(&self) -> bool {
+        file_list::is_worthwhile(self.size_bytes, self.entries.len())
+    }
+
+    /// Writes the [`file_list`].
+    pub fn write_list(&self, known: &KnownFiles, output: &mut dyn Write) -> io::Result<()> {
+        // A directory is scanned after it is listed, so parents come first.
+        for (name, metadata) in &self.entries {
+            let path = self.root.join(name);
+            let computed = self.file_hashes.get().and_then(|hashes| hashes.get(name).copied());
+            let body = if metadata.is_symlink() {
+                fs::read_link(&path).map(Body::Link)
+            } else if metadata.is_dir() {
+                Ok(Body::Directory)
+            } else {
+                known.body(metadata.len(), || computed.map_or_else(|| file_list::hash_file(&path), Ok))
+            };
+
+            let body = body.map_err(at(&path))?;
+            let header = Header {
+                path: name.clone(),
+                mode: metadata.mode() & 0o7777,
+                modified: metadata.mtime(),
+                body,
+            };
+            header.write(&path, output).map_err(at(&path))?;
+        }
+        file_list::write_end(output)
     }
 
     /// Writes a tar archive. Symbolic links are stored, never followed.

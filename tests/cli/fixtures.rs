@@ -193,5 +193,11 @@ pub fn loaded_image() -> LoadedImage {
 }
 
 pub fn loaded() -> LoadProgress {
-    LoadProgress { stage: "done".into(), bytes: 12, images: vec![loaded_image()], notes: vec![] }
+    LoadProgress {
+        stage: "done".into(),
+        known_files: None,
+        bytes: 12,
+        images: vec![loaded_image()],
+        notes: vec![],
+    }
 }

@@ -136,7 +136,13 @@ fn image_ls_shows_holder_nodes_in_a_cluster() {
 fn load_and_gc_report_partial_results() {
     let node = Node::start();
     let notes = vec!["only node-1 holds it now".into()];
-    let done = LoadProgress { stage: "done".into(), bytes: 12, images: vec![loaded_image()], notes };
+    let done = LoadProgress {
+        stage: "done".into(),
+        known_files: None,
+        bytes: 12,
+        images: vec![loaded_image()],
+        notes,
+    };
     node.scripts.load.reply(vec![Step::Send(done)]);
     node.write("shop.tar", "an archive");
     node.run(&["image", "load", "shop.tar"]).matches("image-load-alone", &[]);

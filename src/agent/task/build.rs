@@ -9,12 +9,14 @@ use nodectl_base::fair_queue::Ticket;
 use nodectl_build::cache::Cache;
 use nodectl_build::dockerfile::{self, Options, Workspace};
 use nodectl_build::executor::{Command, Executor, Failure, Result, fail};
+use nodectl_build::mirror::{Index, Mirror};
 use nodectl_build::{buildpack, layer, stack};
 use nodectl_images::{Imported, Pin};
 use nodectl_model::ids::{Digest, InstanceId};
 use nodectl_model::manifest::built::{INPUTS_LABEL, REVISION_LABEL};
 use nodectl_model::routes::policy::Caller;
 use nodectl_model::syntax::quantity::parse_bytes;
+use nodectl_project::source::UPLOAD_BYTES_MAX;
 use nodectl_proto::v1::exec_input::Input as Message;
 use nodectl_runtime::Launch;
 use std::io::{self, Read};
@@ -46,6 +48,8 @@ pub struct Build {
     pub is_isolated: bool,
     /// The first line of its log.
     pub note: Option<String>,
+    /// The context arrives as a list of files, which updates this.
+    pub mirror: Option<Mirror>,
     pub fetch_image: FetchImage,
     pub fetch_serving: FetchServing,
 }
@@ -58,10 +62,16 @@ pub enum Method {
 }
 
 impl Runner {
+    /// Takes the copy of a source out of the build cache, until it is dropped.
+    pub async fn open_mirror(&self, key: String) -> Result<Mirror> {
+        let cache = self.cache().await?;
+        blocking(move || Ok(Mirror::open(cache, key)?)).await
+    }
+
     /// Receives the context from `input`, builds the image, and adds it to the local store.
     pub async fn build(
         self: &Arc<Self>,
-        build: Build,
+        mut build: Build,
         session: &Arc<Session>,
         input: Input,
     ) -> Result<Imported> {
@@ -79,6 +89,7 @@ impl Runner {
         }
 
         session.interruptible(slot.admitted()).await?;
+        let mirror = build.mirror.take();
         let job = Job {
             runner: self.clone(),
             session: session.clone(),
@@ -87,7 +98,7 @@ impl Runner {
             build,
             slot,
         };
-        let result = blocking(move || job.execute(input)).await;
+        let result = blocking(move || job.execute(input, mirror)).await;
 
         tokio::task::spawn_blocking(move || {
             cache.evict(cache_bytes);
@@ -110,19 +121,22 @@ struct Job {
 }
 
 impl Job {
-    fn execute(&self, input: Input) -> Result<Imported> {
+    fn execute(&self, input: Input, mut mirror: Option<Mirror>) -> Result<Imported> {
         let upload = self.cache.temporary()?;
-        let context = &upload.data();
+        let context = &mirror.as_ref().map_or_else(|| upload.data(), Mirror::directory);
         // Exporting stores each layer twice more: as an archive, and unpacked.
         let usable_bytes = sandbox::usable_bytes(context, self.runner.images.reclaimable_bytes())?;
         let disk_bytes = self.session.limits.disk_bytes.min(usable_bytes / 3);
         let headroom_bytes = disk_bytes.min(HEADROOM_BYTES_MAX);
         self.runner.images.make_room(headroom_bytes);
-        self.receive_context(input, context, disk_bytes)
+        self.receive_context(input, context, mirror.as_mut(), disk_bytes)
             .map_err(|error| error.at("could not receive the build context"))?;
 
         let options = Options { disk_bytes, ..self.build.options.clone() };
-        let workspace = Workspace { context, store: &self.runner.images, cache: &self.cache, executor: self };
+        let no_index = Index::default();
+        let index = mirror.as_ref().map_or(&no_index, Mirror::index);
+        let workspace =
+            Workspace { context, index, store: &self.runner.images, cache: &self.cache, executor: self };
         let revision = self.build.revision.as_str();
         let mut image = match &self.build.method {
             Method::Dockerfile { file_name, text } => {
@@ -146,13 +160,21 @@ impl Job {
         Ok(imported)
     }
 
-    fn receive_context(&self, input: Input, directory: &Path, disk_bytes: u64) -> Result<()> {
+    fn receive_context(
+        &self,
+        input: Input,
+        directory: &Path,
+        mirror: Option<&mut Mirror>,
+        disk_bytes: u64,
+    ) -> Result<()> {
         let mut upload = self.read_upload(input);
-        layer::Writer::new(directory.to_owned(), &[], disk_bytes)?.extract(
-            &mut upload,
-            Path::new("/"),
-            Some((0, 0)),
-        )?;
+        match mirror {
+            Some(mirror) => mirror.update(&mut upload, disk_bytes.min(UPLOAD_BYTES_MAX), true)?,
+            None => {
+                let mut writer = layer::Writer::new(directory.to_owned(), &[], disk_bytes)?;
+                writer.extract(&mut upload, Path::new("/"), Some((0, 0)))?;
+            }
+        }
         // A client that fails while packing may still close the archive; only `eof` confirms it.
         io::copy(&mut upload, &mut io::sink())?;
         Ok(())

@@ -90,10 +90,11 @@ pub trait Host: Send + Sync + 'static {
     /// stored locally.
     async fn secure(&self, image: &Digest, progress: &Progress) -> Secured;
 
-    /// Builds an image that serves the directory in this tar archive.
+    /// Builds an image that serves the directory in this tar archive, or in this list of the files of `mirror`.
     async fn build_static(
         &self,
         archive: PathBuf,
+        mirror: Option<nodectl_build::mirror::Mirror>,
         downloads: Vec<String>,
         progress: Progress,
     ) -> Result<Loaded, HostError>;

@@ -161,7 +161,13 @@ impl Host for TestHost {
         Ok(text.lines().enumerate().map(image).collect())
     }
 
-    async fn build_static(&self, archive: PathBuf, _: Vec<String>, _: Progress) -> Result<Loaded, HostError> {
+    async fn build_static(
+        &self,
+        archive: PathBuf,
+        _: Option<nodectl_build::mirror::Mirror>,
+        _: Vec<String>,
+        _: Progress,
+    ) -> Result<Loaded, HostError> {
         let content = std::fs::read(archive).expect("the upload is there");
         Ok(Loaded {
             names: Vec::new(),

@@ -40,7 +40,7 @@ impl Builder<'_> {
         patterns: &[String],
         destination: &str,
         is_add: bool,
-    ) -> Result<Arc<Entry>> {
+    ) -> Result<Vec<Arc<Entry>>> {
         let flag = |name| scope.expand(step.flag(name).unwrap_or_default());
         let owner = Some(flag("chown")?)
             .filter(|text| !text.is_empty())
@@ -54,10 +54,18 @@ impl Builder<'_> {
         let names_directory = matches!(destination.rsplit('/').next(), Some("" | "." | ".."));
 
         let destination = image.absolute(&destination);
+        if let [source] = &sources[..]
+            && flag("from")?.is_empty()
+            && !self.options.is_generated
+            && let Some(parts) = source.divide(image.directories.len())
+        {
+            return self.copy_parts(image, &parts, &destination, &overrides);
+        }
+
         let fingerprints = sources.iter().map(Source::fingerprint).collect::<Result<Vec<_>>>()?;
         let inputs = json!(["copy", fingerprints, destination, names_directory, owner, overrides.mode]);
 
-        self.cached(image, &inputs, |builder, layer| {
+        let layer = self.cached(image, &inputs, |builder, layer| {
             let mut writer = builder.writer(layer, image)?;
             writer.parent_owner = owner.unwrap_or_default();
             for source in &sources {
@@ -77,7 +85,41 @@ impl Builder<'_> {
             }
 
             Ok(())
-        })
+        })?;
+        Ok(vec![layer])
+    }
+
+    /// Gives each part of a directory a layer. None depends on another, so each is cached by itself.
+    fn copy_parts(
+        &mut self,
+        image: &Image,
+        parts: &[Source],
+        destination: &Path,
+        overrides: &Overrides,
+    ) -> Result<Vec<Arc<Entry>>> {
+        let index = self.workspace.index;
+        let mut layers = Vec::new();
+        let mut is_all_cached = true;
+        for part in parts {
+            let fingerprint = part.fingerprint_with(|hasher, file| {
+                hasher.update(&index.hash(file)?);
+                Ok(())
+            })?;
+            let inputs = json!(["copy part", fingerprint, destination, overrides.owner, overrides.mode]);
+            let (layer, was_cached) = self.find_or_produce(image, &inputs, |builder, layer| {
+                let mut writer = builder.writer(layer, image)?;
+                writer.parent_owner = overrides.owner.unwrap_or_default();
+                part.write(&mut writer, destination, overrides)?;
+                Ok(layer::date_directories(&layer.data())?)
+            })?;
+            is_all_cached &= was_cached;
+            layers.push(layer);
+        }
+
+        if is_all_cached {
+            self.progress("  cached");
+        }
+        Ok(layers)
     }
 
     /// Finds the sources of a step. Downloads and here-documents become files in `scratch`.
@@ -197,8 +239,30 @@ impl Source {
         self.nodes[0].1.metadata.is_dir()
     }
 
+    /// The parts of a large directory, for an image that has `layers` already.
+    fn divide(&self, layers: usize) -> Option<Vec<Self>> {
+        let size = |node: &Node| if node.metadata.is_file() { node.metadata.len() } else { 0 };
+        let entries: Vec<(&Path, u64)> =
+            self.nodes.iter().map(|(path, node)| (path.as_path(), size(node))).collect();
+        let groups = crate::groups::divide(&entries, layers).filter(|_| self.is_directory())?;
+
+        let part = |group: std::collections::BTreeSet<usize>| Self {
+            name: self.name.clone(),
+            nodes: group.into_iter().map(|position| self.nodes[position].clone()).collect(),
+            unpacks: false,
+        };
+        Some(groups.into_iter().map(part).collect())
+    }
+
     /// Hashes names, content, modes and owners. Modification times do not count.
     pub fn fingerprint(&self) -> Result<String> {
+        self.fingerprint_with(|hasher, file| hasher.update_reader(File::open(file)?).map(drop))
+    }
+
+    fn fingerprint_with(
+        &self,
+        add_content: impl Fn(&mut blake3::Hasher, &Path) -> std::io::Result<()>,
+    ) -> Result<String> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(format!("{:?}", (&self.name, self.unpacks)).as_bytes());
         for (name, Node { path, metadata, .. }) in &self.nodes {
@@ -206,7 +270,7 @@ impl Source {
             let target = metadata.is_symlink().then(|| fs::read_link(path)).transpose()?;
             hasher.update(format!("{:?}", (name, metadata.mode(), owner, capabilities, target)).as_bytes());
             if metadata.is_file() {
-                hasher.update(&metadata.len().to_le_bytes()).update_reader(File::open(path)?)?;
+                add_content(hasher.update(&metadata.len().to_le_bytes()), path)?;
             }
         }
 

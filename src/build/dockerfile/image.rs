@@ -76,6 +76,21 @@ impl Image {
         Ok(())
     }
 
+    /// Records a step that has any number of layers.
+    pub(super) fn record_all(&mut self, step: &str, mut layers: Vec<Arc<Entry>>) -> Result<()> {
+        if layers.len() < 2 {
+            return self.record(step, layers.pop());
+        }
+
+        let mut ids = blake3::Hasher::new();
+        for layer in layers {
+            self.record(step, Some(layer))?;
+            ids.update(self.id.as_bytes());
+        }
+        self.id = ids.finalize().to_string();
+        Ok(())
+    }
+
     pub(crate) fn tree(&self) -> Result<Tree> {
         Tree::open(self.directories.clone())
     }

@@ -22,6 +22,7 @@ pub use image::Image;
 use super::cache::{Cache, Entry};
 use super::executor::{Executor, Result, fail};
 use super::layer::{Tree, Writer};
+use super::mirror::Index;
 use expand::Scope;
 use nodectl_images::{Platform, Store};
 use nodectl_model::app::secret::SecretValue;
@@ -58,6 +59,8 @@ pub struct Options {
 #[derive(Clone, Copy)]
 pub struct Workspace<'a> {
     pub context: &'a Path,
+    /// The hashes of the context's files, as far as they are known.
+    pub index: &'a Index,
     pub store: &'a Store,
     pub cache: &'a Cache,
     pub executor: &'a dyn Executor,
@@ -143,10 +146,10 @@ impl Builder<'_> {
             self.build_dependencies(step, &scope)?;
             self.workspace.executor.check_cancelled()?;
             self.progress(&format!("[{name} {number}/{count}] {}", summary(&step.text)));
-            let layer = self
+            let layers = self
                 .step(&mut image, step, &scope)
                 .map_err(|error| if self.options.is_generated { error } else { error.at(&step.location) })?;
-            image.record(&step.text, layer)?;
+            image.record_all(&step.text, layers)?;
         }
 
         self.stages.insert(index, image.clone());
@@ -213,14 +216,14 @@ impl Builder<'_> {
         Scope { variables, escape: self.dockerfile.escape }
     }
 
-    /// Executes one step and returns its layer, if it has one.
-    fn step(&mut self, image: &mut Image, step: &Step, scope: &Scope) -> Result<Option<Arc<Entry>>> {
+    /// Executes one step and returns its layers.
+    fn step(&mut self, image: &mut Image, step: &Step, scope: &Scope) -> Result<Vec<Arc<Entry>>> {
         match &step.instruction {
-            Instruction::Run(command) => self.run(image, step, scope, command).map(Some),
+            Instruction::Run(command) => self.run(image, step, scope, command).map(|layer| vec![layer]),
             Instruction::Copy { sources, destination, is_add } => {
-                self.copy(image, step, scope, sources, destination, *is_add).map(Some)
+                self.copy(image, step, scope, sources, destination, *is_add)
             }
-            Instruction::Workdir(path) => self.workdir(image, &scope.expand(path)?),
+            Instruction::Workdir(path) => self.workdir(image, &scope.expand(path)?).map(Vec::from_iter),
             Instruction::Set(setting) => {
                 // As in BuildKit, the later of an `ARG` and an `ENV` of the same name wins.
                 if let Setting::Env(pairs) = setting {
@@ -228,7 +231,7 @@ impl Builder<'_> {
                         image.args.remove(&scope.expand(name)?);
                     }
                 }
-                image.config.apply(setting, step, scope).map(|()| None)
+                image.config.apply(setting, step, scope).map(|()| Vec::new())
             }
             Instruction::Arg(args) => {
                 for (name, default) in args {
@@ -236,7 +239,7 @@ impl Builder<'_> {
                     let value = value.or_else(|| self.globals.variables.get(name).cloned());
                     image.args.extend(value.map(|value| (name.clone(), value)));
                 }
-                Ok(None)
+                Ok(Vec::new())
             }
             Instruction::From { .. } => fail!("FROM is not allowed after ONBUILD"),
         }
@@ -265,6 +268,20 @@ impl Builder<'_> {
         inputs: &Value,
         produce: impl FnOnce(&Self, &Entry) -> Result<()>,
     ) -> Result<Arc<Entry>> {
+        let (layer, was_cached) = self.find_or_produce(image, inputs, produce)?;
+        if was_cached {
+            self.progress("  cached");
+        }
+        Ok(layer)
+    }
+
+    /// As [`Self::cached`], but tells the caller instead of the user whether the cache had it.
+    fn find_or_produce(
+        &mut self,
+        image: &Image,
+        inputs: &Value,
+        produce: impl FnOnce(&Self, &Entry) -> Result<()>,
+    ) -> Result<(Arc<Entry>, bool)> {
         let cache = self.workspace.cache;
         let hash = blake3::hash(json!([image.id, inputs]).to_string().as_bytes());
         let shared_key = format!("{}{hash}", self.options.cache_namespace);
@@ -272,8 +289,7 @@ impl Builder<'_> {
         if !self.options.no_cache
             && let Some(layer) = cache.get(&shared_key).or_else(|| cache.get(&key))
         {
-            self.progress("  cached");
-            return Ok(layer);
+            return Ok((layer, true));
         }
 
         let layer = cache.temporary()?;
@@ -281,7 +297,7 @@ impl Builder<'_> {
         let layer = cache.insert(&key, layer);
         self.disk_bytes_left = self.disk_bytes_left.saturating_sub(layer.record().size_bytes);
 
-        Ok(layer)
+        Ok((layer, false))
     }
 
     fn writer(&self, layer: &Entry, image: &Image) -> Result<Writer> {

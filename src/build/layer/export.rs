@@ -32,6 +32,21 @@ pub(crate) fn unshift(layer: &Path, id_base: u32) -> io::Result<()> {
     })
 }
 
+/// Gives each directory the time of the newest file in place of that of the copy, so that the same files give the same layer.
+pub(crate) fn date_directories(layer: &Path) -> io::Result<()> {
+    let mut newest = std::time::UNIX_EPOCH;
+    let mut directories = Vec::new();
+    visit(layer, |path, metadata| {
+        if metadata.is_dir() {
+            directories.push(path.to_owned());
+        } else {
+            newest = newest.max(metadata.modified()?);
+        }
+        Ok(())
+    })?;
+    directories.iter().try_for_each(|directory| File::open(directory)?.set_modified(newest))
+}
+
 /// Writes a layer as a tar archive with OCI whiteouts. The same directory gives the same bytes.
 pub(crate) fn write_tar(layer: &Path, output: &mut dyn Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(output);

@@ -8,7 +8,7 @@ mod extract;
 mod tree;
 mod writer;
 
-pub(super) use export::{unshift, write_tar};
+pub(super) use export::{date_directories, unshift, write_tar};
 pub(super) use extract::open_archive;
 pub(super) use tree::{Node, Tree};
 pub use writer::{Attributes, Owner, Writer};
@@ -19,7 +19,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 /// Bounds the memory needed to list a tree. The image store accepts no larger layer.
-const ENTRIES_MAX: usize = 600_000;
+pub(crate) const ENTRIES_MAX: usize = 600_000;
 /// Charged for each file, so that empty files also count against a disk limit.
 const ENTRY_BYTES: u64 = 512;
 const CAPABILITY_XATTR: &str = "security.capability";

@@ -3,7 +3,7 @@
 use super::{ENTRIES_MAX, is_opaque, is_whiteout, normalize};
 use crate::executor::{Failure, Result, fail};
 use crate::glob;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -96,7 +96,7 @@ impl Tree {
                 let mut names = BTreeSet::from([part.to_owned()]);
                 if let Some(regex) = &regex {
                     names.extend(
-                        node.names()?.into_iter().filter(|name| regex.is_match(&name.to_string_lossy())),
+                        node.names()?.into_keys().filter(|name| regex.is_match(&name.to_string_lossy())),
                     );
                 }
 
@@ -121,8 +121,15 @@ impl Node {
 
     /// Looks up one name without following links.
     pub(super) fn child(&self, name: &OsStr) -> io::Result<Option<Node>> {
+        Self::child_among(&self.directories, name)
+    }
+
+    fn child_among<'a>(
+        directories: impl IntoIterator<Item = &'a PathBuf>,
+        name: &OsStr,
+    ) -> io::Result<Option<Node>> {
         let mut found: Option<Node> = None;
-        for directory in &self.directories {
+        for directory in directories {
             let path = directory.join(name);
             let metadata = match fs::symlink_metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -144,12 +151,12 @@ impl Node {
         Ok(found)
     }
 
-    /// The names in all merged directories, including deleted ones.
-    fn names(&self) -> io::Result<BTreeSet<OsString>> {
-        let mut names = BTreeSet::new();
+    /// The names in all merged directories, including deleted ones, each with the directories that have it.
+    fn names(&self) -> io::Result<BTreeMap<OsString, Vec<&PathBuf>>> {
+        let mut names: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for directory in &self.directories {
             for entry in fs::read_dir(directory)? {
-                names.insert(entry?.file_name());
+                names.entry(entry?.file_name()).or_default().push(directory);
             }
         }
         Ok(names)
@@ -164,8 +171,12 @@ impl Node {
     pub fn walk_pruned(self, is_pruned: fn(&Path) -> bool) -> Result<Vec<(PathBuf, Node)>> {
         let (mut all, mut pending) = (Vec::new(), vec![(PathBuf::new(), self)]);
         while let Some((path, node)) = pending.pop() {
-            for name in node.names()?.iter().rev().filter(|name| !is_pruned(&path.join(name))) {
-                pending.extend(node.child(name)?.map(|child| (path.join(name), child)));
+            for (name, directories) in node.names()?.into_iter().rev() {
+                if !is_pruned(&path.join(&name)) {
+                    pending.extend(
+                        Self::child_among(directories, &name)?.map(|child| (path.join(&name), child)),
+                    );
+                }
             }
             all.push((path, node));
             if all.len() > ENTRIES_MAX {

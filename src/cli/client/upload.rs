@@ -5,6 +5,7 @@ use crate::output::{Out, shows_progress};
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use nodectl_base::chunks;
+use nodectl_project::file_list::KnownFiles;
 use std::future::Future;
 use std::io::{self, Write};
 use tokio::sync::{mpsc, oneshot};
@@ -41,6 +42,21 @@ pub fn spawn_upload(produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()> +
     });
 
     Upload { chunks: ReceiverStream::new(receiver), failed }
+}
+
+/// As [`spawn_upload`], for a source. If it `offers_list`, the upload waits for the node's answer, which the caller
+/// passes to the returned sender: the hashes of the node's files, or `None` if the node wants a tar archive.
+pub fn spawn_source_upload(
+    offers_list: bool,
+    produce: impl FnOnce(Option<KnownFiles>, &mut dyn Write) -> anyhow::Result<()> + Send + 'static,
+) -> (Upload, oneshot::Sender<Option<Bytes>>) {
+    let (sender, answer) = oneshot::channel::<Option<Bytes>>();
+    let upload = spawn_upload(move |writer| {
+        // Without an answer the call has failed, and its own error says why.
+        let Ok(known) = (if offers_list { answer.blocking_recv() } else { Ok(None) }) else { return Ok(()) };
+        produce(known.map(|hashes| KnownFiles::decode(&hashes)), writer)
+    });
+    (upload, sender)
 }
 
 impl Upload {

@@ -30,39 +30,18 @@ impl Store {
         config: &Value,
         limits: &Limits,
     ) -> Result<Imported, Error> {
-        self.assemble_reusing(subject, None, layers, config, limits)
-    }
-
-    /// As [`Store::assemble`]. `lowest` is the known result of the first writer, which is not called if the store
-    /// still has that layer.
-    pub fn assemble_reusing(
-        &self,
-        subject: &str,
-        lowest: Option<Layer>,
-        layers: &[LayerWriter<'_>],
-        config: &Value,
-        limits: &Limits,
-    ) -> Result<Imported, Error> {
-        self.assemble_inner(lowest, layers, config, limits)
-            .map_err(|fault| fault.into_error(subject, self.root()))
+        self.assemble_inner(layers, config, limits).map_err(|fault| fault.into_error(subject, self.root()))
     }
 
     fn assemble_inner(
         &self,
-        lowest: Option<Layer>,
         layers: &[LayerWriter<'_>],
         config: &Value,
         limits: &Limits,
     ) -> Result<Imported, Fault> {
         let mut staging = self.stage()?;
         let mut added: Vec<Layer> = Vec::new();
-        if let Some(layer) = lowest
-            && staging.has_blob(&layer)?
-            && staging.has_layer(&layer.diff_id)
-        {
-            added.push(layer);
-        }
-        for write in layers.iter().skip(added.len()) {
+        for write in layers {
             added.push(add(&mut staging, write, limits)?);
         }
         publish(staging, &added, configuration(&added, config), limits)

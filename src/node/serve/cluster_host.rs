@@ -180,10 +180,11 @@ impl Host for ClusterHost {
     async fn build_static(
         &self,
         archive: PathBuf,
+        mirror: Option<nodectl_build::mirror::Mirror>,
         downloads: Vec<String>,
         progress: Progress,
     ) -> Result<Loaded, HostError> {
-        self.here.build_static(archive, downloads, progress).await
+        self.here.build_static(archive, mirror, downloads, progress).await
     }
 
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {

@@ -256,14 +256,20 @@ impl Host for LocalHost {
     async fn build_static(
         &self,
         archive: PathBuf,
+        mirror: Option<nodectl_build::mirror::Mirror>,
         downloads: Vec<String>,
         progress: Progress,
     ) -> Result<Loaded, HostError> {
         let (images, program) = (self.images.clone(), self.program.clone());
         progress.set("building", 0);
 
-        let build = move || {
-            nodectl_build::static_site_archive(&images, &archive, &downloads, &program, &Limits::default())
+        let build = move || match (mirror, Limits::default()) {
+            (Some(mirror), limits) => {
+                nodectl_build::static_site_list(&images, &archive, mirror, &downloads, &program, &limits)
+            }
+            (None, limits) => {
+                nodectl_build::static_site_archive(&images, &archive, &downloads, &program, &limits)
+            }
         };
         match tokio::task::spawn_blocking(build).await {
             Ok(Ok(image)) => Ok(loaded(image, self)),

@@ -7,6 +7,7 @@ use crate::{Api, Fault};
 use futures_util::future::BoxFuture;
 use nodectl_build::buildpack::rails_key;
 use nodectl_build::executor::Failure;
+use nodectl_build::mirror::Mirror;
 use nodectl_build::retained;
 use nodectl_images::{Fetched, Imported, Pin};
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
@@ -23,10 +24,11 @@ impl Api {
         tenant: &TenantName,
         name: &str,
         archive: PathBuf,
+        mirror: Option<Mirror>,
         downloads: Vec<String>,
         progress: Progress,
     ) -> Result<(Loaded, Vec<Pin>), Fault> {
-        let site = self.host.build_static(archive, downloads, progress).await?;
+        let site = self.host.build_static(archive, mirror, downloads, progress).await?;
         let owner = name.split(':').next().unwrap_or(name);
         Ok(match self.carry_over(tenant, owner, &site.digest).await {
             Some(image) => {

@@ -22,7 +22,7 @@ use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -35,6 +35,8 @@ pub(super) struct Chunk {
     pub is_files: bool,
     /// The private files that a site publishes.
     pub downloads: Vec<String>,
+    /// The client waits to hear which files of the site this node has.
+    pub offers_list: bool,
     pub data: bytes::Bytes,
 }
 
@@ -54,10 +56,14 @@ impl Api {
     pub(super) fn import(&self, kind: Kind, chunks: Chunks) -> Reply<v1::LoadProgress> {
         let (progress, steps) = Progress::new();
         let (report_wait, wait) = watch::channel(None);
-        let task =
-            background::spawn(auth::inherit(self.clone().import_task(kind, chunks, progress, report_wait)));
-        let import = Import { task: AbortOnDropHandle::new(task), steps, wait };
-        self.until_stopped(futures_util::stream::unfold(Some(import), Import::step))
+        let (report_known, known) = oneshot::channel();
+        let task = self.clone().import_task(kind, chunks, progress, report_wait, report_known);
+        let import =
+            Import { task: AbortOnDropHandle::new(background::spawn(auth::inherit(task))), steps, wait };
+
+        let first =
+            futures_util::stream::once(known).filter_map(|known| std::future::ready(known.ok().map(Ok)));
+        self.until_stopped(first.chain(futures_util::stream::unfold(Some(import), Import::step)))
     }
 
     async fn import_task(
@@ -66,6 +72,7 @@ impl Api {
         mut chunks: Chunks,
         progress: Progress,
         wait: watch::Sender<Option<Wait>>,
+        known: oneshot::Sender<v1::LoadProgress>,
     ) -> Result<ImportResult, Fault> {
         let first = tokio::time::timeout(FIRST_CHUNK_TIMEOUT, next(&mut chunks)).await;
         let Some(first) = first.map_err(|_| stalled("no data received for five minutes"))?? else {
@@ -90,6 +97,24 @@ impl Api {
         // An archive's own names replace the default, so those are checked after the import.
         if let (Kind::StaticFolder, Some(name)) = (kind, &name) {
             scope.check_owns(name)?;
+        }
+
+        let mirror =
+            match (name.as_ref().filter(|_| first.offers_list && !first.is_files), self.task_runner()) {
+                (Some(name), Ok(runner)) => {
+                    let owner = name.split(':').next().unwrap_or(name);
+                    let key =
+                        format!("{}site {name}", scope.cache_namespace(&self.store.view().state, owner));
+                    Some(runner.open_mirror(key).await.map_err(|error| Fault::Internal(error.0))?)
+                }
+                _ => None,
+            };
+        if first.offers_list {
+            let known_files = mirror.as_ref().map(|mirror| mirror.known_files().into());
+            let _ =
+                known.send(v1::LoadProgress { stage: "receiving".into(), known_files, ..Default::default() });
+        } else {
+            drop(known);
         }
 
         let slot = self.uploads.queue.join((&scope.tenant).into());
@@ -123,8 +148,15 @@ impl Api {
                         .map(|(image, pin)| (image, vec![pin]))?,
                     None => {
                         let name = name.as_deref().unwrap_or_default();
-                        Box::pin(self.build_site(&scope.tenant, name, archive, downloads, progress.clone()))
-                            .await?
+                        Box::pin(self.build_site(
+                            &scope.tenant,
+                            name,
+                            archive,
+                            mirror,
+                            downloads,
+                            progress.clone(),
+                        ))
+                        .await?
                     }
                 };
                 (vec![(image, Variants::default())], pins)
@@ -355,7 +387,13 @@ struct ImportResult {
 }
 
 fn done(brought: ImportResult, bytes: u64) -> v1::LoadProgress {
-    v1::LoadProgress { stage: "done".into(), bytes, images: brought.images, notes: brought.notes }
+    v1::LoadProgress {
+        stage: "done".into(),
+        bytes,
+        images: brought.images,
+        notes: brought.notes,
+        known_files: None,
+    }
 }
 
 pub(crate) fn loaded_image(state: &ClusterState, image: Loaded) -> v1::LoadedImage {

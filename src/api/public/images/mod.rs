@@ -38,6 +38,7 @@ impl v1::images_server::Images for Api {
                 name: chunk.default_name,
                 is_files: false,
                 downloads: Vec::new(),
+                offers_list: false,
                 data: chunk.data,
             })
         });
@@ -54,6 +55,7 @@ impl v1::images_server::Images for Api {
                 name: chunk.name,
                 is_files: chunk.is_files,
                 downloads: chunk.downloads,
+                offers_list: chunk.offers_list,
                 data: chunk.data,
             })
         });

@@ -43,6 +43,7 @@ pub(super) fn recipe(
         assumed_configs: Vec::new(),
         environment: None,
         is_plan: false,
+        offers_list: false,
         ..spec.clone()
     };
     if let (Some(build_spec::Method::Buildpack(wanted)), Method::Buildpack(request)) =

@@ -192,7 +192,7 @@ impl Api {
         Ok(self.until_stopped(read_log(file, may_grow)))
     }
 
-    fn task_runner(&self) -> Result<Arc<Runner>, Fault> {
+    pub(crate) fn task_runner(&self) -> Result<Arc<Runner>, Fault> {
         self.tasks.clone().ok_or_else(|| Fault::Conflict("this node cannot run tasks".into()))
     }
 
@@ -321,5 +321,6 @@ pub(super) fn view(state: &ClusterState, task: &Task) -> v1::Task {
         exit_status: task.exit_status,
         message: task.message,
         attempts: task.attempts,
+        known_files: None,
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::public::images::ImageScope;
 use crate::public::stacks::build::StackJob;
+use crate::public::stacks::has_stacks;
 use crate::public::stacks::tracker::Tracker;
 use crate::public::workloads::configuration::build_secrets;
 use crate::public::workloads::rollout::environments;
@@ -43,7 +44,7 @@ pub(super) struct Prepared {
 
 pub(super) enum Work {
     Run(Run),
-    Build { build: Build, tags: Vec<String>, tracker: Box<Tracker> },
+    Build { build: Build, tags: Vec<String>, tracker: Box<Tracker>, mirror_key: Option<String> },
     Stack { build: Build, job: Box<StackJob> },
 }
 
@@ -288,6 +289,11 @@ impl Api {
         if job.is_none() {
             tracker.prepare_source(state, &spec, &method, given_limits);
         }
+        // Buildpacks change their context, and a stack's rebuild needs a whole archive of it.
+        let can_mirror = matches!(method, Method::Dockerfile { .. }) && !has_stacks(state, &tenant);
+        let key = format!("{}source of {}", options.cache_namespace, options.cache_scope);
+        let mirror_key = (spec.offers_list && can_mirror).then_some(key);
+
         let images = tracker.clone();
         let fetch_image = Box::new(move |name: String| images.base_image(name));
         let api = self.clone();
@@ -300,6 +306,7 @@ impl Api {
             inputs,
             is_isolated: preview.is_some() || spec.is_plan,
             note,
+            mirror: None,
             fetch_image,
             fetch_serving,
         };
@@ -308,7 +315,7 @@ impl Api {
         let is_detached = job.is_some();
         let work = match job {
             Some(job) => Work::Stack { build, job: Box::new(job) },
-            None => Work::Build { build, tags, tracker: Box::new(tracker) },
+            None => Work::Build { build, tags, tracker: Box::new(tracker), mirror_key },
         };
         Ok(Prepared { tenant, task, requirements, work, is_detached })
     }

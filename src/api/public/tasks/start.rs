@@ -149,6 +149,13 @@ impl Api {
     async fn start_here(self, mut prepared: Prepared, input: Input) -> Result<Reply<v1::TaskEvent>, Fault> {
         let runner = self.task_runner()?;
         self.assign_task(&mut prepared, self.node.unwrap_or(NodeId(0)));
+        let mut known_files = None;
+        if let Work::Build { build, mirror_key: Some(key), .. } = &mut prepared.work {
+            let mirror = runner.open_mirror(key.clone()).await.map_err(|error| Fault::Internal(error.0))?;
+            known_files = Some(mirror.known_files().into());
+            build.mirror = Some(mirror);
+        }
+
         let task = &prepared.task;
         let (client, events) = mpsc::channel(BUFFERED_EVENTS);
         let cancel = self.stopping.child_token();
@@ -167,7 +174,8 @@ impl Api {
             return Err(error.into());
         }
 
-        let started = stream::iter([Ok(v1::TaskEvent { event: Some(Event::Started(view(&state, task))) })]);
+        let started = v1::Task { known_files, ..view(&state, task) };
+        let started = stream::iter([Ok(v1::TaskEvent { event: Some(Event::Started(started)) })]);
         if prepared.is_detached {
             background::spawn(self.clone().supervise(
                 runner,
@@ -198,7 +206,7 @@ impl Api {
         let Prepared { tenant, mut task, work, .. } = prepared;
         let result = match work {
             Work::Run(run) => runner.run(&run, &session, input, &mut task).await,
-            Work::Build { build, tags, tracker } => {
+            Work::Build { build, tags, tracker, .. } => {
                 let input = tracker.observe(input);
                 match runner.build(build, &session, input).await {
                     Ok(image) => {

@@ -7,7 +7,7 @@ use super::host_app::{HostApp, runnable_source};
 use super::site::{Choice, Folder};
 use super::unused::Report;
 use crate::client::Client;
-use crate::client::upload::{TransferBar, spawn_upload};
+use crate::client::upload::{TransferBar, spawn_source_upload};
 use crate::commands::images::build;
 use crate::commands::images::image::watch_load;
 use crate::commands::images::image_transfer::pull_for_deploy;
@@ -200,7 +200,7 @@ pub async fn build_site(
     out: &Out,
     dir: &Path,
     choice: Choice,
-    mut downloads: Vec<String>,
+    downloads: Vec<String>,
     app: &str,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<String> {
@@ -215,17 +215,25 @@ pub async fn build_site(
     }
 
     let bar = TransferBar::new(out, Some(site.total_bytes));
-    let (chunks, sending) = spawn_upload(move |writer| site.write_tar(writer)).split();
+    let offers_list = site.is_worth_listing();
+    let (upload, answer) = spawn_source_upload(offers_list, move |known, writer| match known {
+        Some(known) => site.write_list(&known, writer),
+        None => site.write_tar(writer),
+    });
+    let (chunks, sending) = upload.split();
     let counting = bar.clone();
 
-    let mut name = Some(app.to_owned());
-    let chunks = chunks.map(move |data| {
+    let first = BuildChunk { name: app.to_owned(), downloads, offers_list, ..BuildChunk::default() };
+    let chunks = tokio_stream::once(first).chain(chunks.map(move |data| {
         counting.sent(data.len());
-        let downloads = std::mem::take(&mut downloads);
-        BuildChunk { data, name: name.take().unwrap_or_default(), downloads, ..BuildChunk::default() }
-    });
+        BuildChunk { data, ..BuildChunk::default() }
+    }));
     let call = async {
-        let stream = images.build_static(chunks).await.map_err(from_status)?.into_inner();
+        let mut stream = images.build_static(chunks).await.map_err(from_status)?.into_inner();
+        if offers_list {
+            let reply = stream.message().await.map_err(from_status)?;
+            let _ = answer.send(reply.and_then(|progress| progress.known_files));
+        }
         watch_load(stream, &bar).await
     };
     let result = sending.drive(call).await;

@@ -2,6 +2,7 @@
 //! (.git, .env) except .well-known.
 
 use crate::failure::Failure;
+use nodectl_project::file_list::{self, Body, Header, KnownFiles};
 use nodectl_project::git_ignore::GitIgnore;
 use nodectl_project::own_output::is_own_output;
 use nodectl_project::source::{check_depth, check_site_size};
@@ -83,6 +84,26 @@ impl Folder {
             dir.entries.push(Entry { name: AUTH_FILE.into(), source: PathBuf::new(), kind: Kind::Marker });
         }
         Ok(Self { warning: scan.git.and_then(|git| git.warning), ..dir })
+    }
+
+    pub fn is_worth_listing(&self) -> bool {
+        file_list::is_worthwhile(self.total_bytes, self.entries.len())
+    }
+
+    /// Writes the [`file_list`] of a site, whose image has neither modes nor times.
+    pub fn write_list(&self, known: &KnownFiles, writer: &mut dyn Write) -> anyhow::Result<()> {
+        for Entry { name, source, kind } in &self.entries {
+            let body = match *kind {
+                Kind::Folder => Ok(Body::Directory),
+                Kind::Marker => Ok(Body::Content(0)),
+                Kind::File { bytes, .. } => known.body(bytes, || file_list::hash_file(source)),
+            };
+            let header = body.map(|body| Header { path: name.clone(), mode: 0o755, modified: 0, body });
+            header
+                .and_then(|header| header.write(source, writer))
+                .map_err(|error| cannot_read(source, &error))?;
+        }
+        Ok(file_list::write_end(writer)?)
     }
 
     /// Writes the archive with sorted names and without local owners or timestamps.

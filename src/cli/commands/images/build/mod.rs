@@ -11,7 +11,7 @@ pub(crate) use repository::{Checkout, commit_subject, working_revision};
 pub(crate) use reuse::{SharedBuild, for_deploy};
 
 use crate::client::Client;
-use crate::client::upload::spawn_upload;
+use crate::client::upload::spawn_source_upload;
 use crate::commands::apps::task::{self, LimitArguments, TaskVerb};
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::commands::deployments::site::Choice;
@@ -236,12 +236,20 @@ async fn submit(
     // Before the upload, whose thread inherits the signal mask.
     let interrupt = crate::interrupt::catch()?;
     let size = units::bytes(context.size_bytes);
-    let (chunks, sending) = spawn_upload(move |writer| Ok(context.write_tar(writer)?)).split();
+    let spec = v1::BuildSpec { offers_list: context.is_worth_listing(), ..spec };
+    let (upload, answer) = spawn_source_upload(spec.offers_list, move |known, writer| match known {
+        Some(known) => Ok(context.write_list(&known, writer)?),
+        None => Ok(context.write_tar(writer)?),
+    });
+    let (chunks, sending) = upload.split();
     let input = chunks.map(Input::Stdin).chain(tokio_stream::once(Input::Eof(v1::ExecEof {})));
     let input = input.map(|input| v1::ExecInput { input: Some(input) });
     let build = sending.drive(async {
         let (task, events) = task::start(client, Work::Build(spec), limits, input).await?;
-        say(Tone::Dim, &format!("build {} on {}: sending {size}", task.id, task.node));
+        let has_files = task.known_files.as_ref().is_some_and(|hashes| !hashes.is_empty());
+        let part = if has_files { "the changes to " } else { "" };
+        say(Tone::Dim, &format!("build {} on {}: sending {part}{size}", task.id, task.node));
+        let _ = answer.send(task.known_files);
         task::finish(events, &mut std::io::stderr()).await
     });
     let result = tokio::select! {

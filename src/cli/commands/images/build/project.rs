@@ -168,6 +168,7 @@ impl Project {
             assumed_configs: options.assumed_configs.clone(),
             source_hash: String::new(),
             is_plan: options.is_plan,
+            offers_list: false,
             environment: Some(*options.deploy_environment.clone()).filter(|it| it.manifest.is_some()),
             revision: options
                 .revision
