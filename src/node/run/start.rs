@@ -195,7 +195,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let floating = host.floating.clone();
     floating.spawn(&mut tasks);
     health::staging::spawn(&mut tasks, &host);
-    host.budget.clone().spawn(&mut tasks);
+    host.budget.clone().spawn(&mut tasks, options.dev_https.is_some());
     let logs = host.logs.clone();
     crate::logs::spawn(&mut tasks, &context, logs.clone());
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());

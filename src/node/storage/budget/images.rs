@@ -20,6 +20,9 @@ use std::time::Duration;
 /// Long enough for an election. A pull or a build may be waiting.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A worker keeps this many images that it does not run, so that a rollback or a job need not fetch them.
+const WORKER_SPARE_IMAGES_MAX: usize = 50;
+
 pub(super) struct Collector {
     pub store: Store,
     node: NodeId,
@@ -69,6 +72,41 @@ impl Collector {
             freed_bytes += self.evict(raft, batch)?;
         }
         Ok(freed_bytes)
+    }
+
+    /// Deletes the images that nothing needed at the last call either, which `suspects` has. An image is briefly without
+    /// a name or a release during a build, a load or a push. Returns the bytes freed.
+    pub fn sweep(&self, suspects: &mut BTreeSet<Digest>) -> anyhow::Result<u64> {
+        let mut unneeded = BTreeSet::from_iter(self.store.list()?);
+        let Some(raft) = self.state_source.store() else {
+            let unassigned = &unneeded - &self.state_source.images_needed();
+            let is_due = unassigned.len() > WORKER_SPARE_IMAGES_MAX && unassigned != *suspects;
+            *suspects = unassigned;
+            return if is_due { self.delete_unneeded() } else { Ok(0) };
+        };
+
+        let needed = |state: &ClusterState| &state.needed_images() | &recorded_content(state);
+        unneeded = &unneeded - &needed(&raft.view().state);
+        let doomed = &unneeded & suspects;
+        *suspects = unneeded;
+        if doomed.is_empty() {
+            return Ok(0);
+        }
+
+        let mut keep = needed(&self.confirmed_state(raft)?);
+        keep.extend(&BTreeSet::from_iter(self.store.list()?) - &doomed);
+        self.fresh.keep(None);
+        Ok(self.store.gc(|| &keep | &needed(&raft.view().state))?.bytes_freed)
+    }
+
+    /// Deletes the built images of all but the last releases of each app. Returns the bytes freed.
+    pub fn delete_old_builds(&self) -> anyhow::Result<u64> {
+        let Some(raft) = self.state_source.store() else { return Ok(0) };
+        let state = raft.view().state;
+        let pulled = state.pulled_images();
+        let mut images = Vec::from_iter(state.expendable_images());
+        images.retain(|image| self.store.contains(image) && !pulled.contains(image));
+        if images.is_empty() { Ok(0) } else { self.evict(raft, &images) }
     }
 
     pub fn evictable_bytes(&self) -> Result<u64, nodectl_images::Error> {

@@ -20,6 +20,7 @@ use nodectl_model::resources::Bytes;
 use nodectl_proto::v1::{BackupJob, backup_job::Operation, database_job::Work};
 use nodectl_runtime::volumes::Volumes;
 use policy::{Disk, Tier};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,6 +29,9 @@ use std::time::{Duration, Instant};
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a pass that could not free enough, since each pass reads every image's manifest.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// An image is deleted once it has been unneeded for this long.
+const SWEEP_INTERVAL: Duration = Duration::from_mins(2);
+const DEV_SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// A tier is deleted in about this many steps, so that little more goes than is necessary.
 const STEPS: usize = 8;
 const SHRUNK_HISTORY_MS: u64 = 7 * 24 * history::HOUR_MS;
@@ -68,7 +72,9 @@ impl Budget {
         budget
     }
 
-    pub(crate) fn spawn(self: Arc<Self>, tasks: &mut Tasks) {
+    /// Under `dev`, every save is a release.
+    pub(crate) fn spawn(self: Arc<Self>, tasks: &mut Tasks, is_dev: bool) {
+        tasks.spawn_until_shutdown("image sweep", Policy::Essential, self.clone().sweep_images(is_dev));
         tasks.spawn_until_shutdown("disk budget", Policy::Essential, self.run());
     }
 
@@ -93,6 +99,25 @@ impl Budget {
             // The agent deletes from the trash, since it knows which volumes only a person may delete.
             volumes.allow_emptying_trash(is_low && volumes.is_low_on_space(false));
             clock::tick(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn sweep_images(self: Arc<Self>, is_dev: bool) -> anyhow::Result<()> {
+        let mut suspects = BTreeSet::new();
+        loop {
+            clock::tick(if is_dev { DEV_SWEEP_INTERVAL } else { SWEEP_INTERVAL }).await;
+            let budget = self.clone();
+            let sweep = move || {
+                let _freeing = budget.freeing.lock().unwrap_or_else(PoisonError::into_inner);
+                let old = if is_dev { budget.images.delete_old_builds() } else { Ok(0) };
+                match old.and_then(|bytes| Ok(bytes + budget.images.sweep(&mut suspects)?)) {
+                    Ok(0) => {}
+                    Ok(bytes) => tracing::debug!("freed {} of unneeded images", Bytes(bytes)),
+                    Err(error) => tracing::info!("could not delete unneeded images yet: {error:#}"),
+                }
+                suspects
+            };
+            suspects = tokio::task::spawn_blocking(sweep).await?;
         }
     }
 
