@@ -29,6 +29,7 @@ mod people;
 mod postgres;
 mod postgres_image;
 mod project_deploys;
+mod project_plans;
 mod project_restores;
 mod projects;
 mod pull;
