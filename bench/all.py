@@ -33,6 +33,7 @@ MEASUREMENTS = {
     "pull": "bench/pull.py --megabytes 300",
     "build": "bench/build.py --rounds 3",
     "dev": "bench/dev.py",
+    "small_change": "bench/small_change.py",
     "git-push": "bench/git_push.py",
     "forge": "bench/forge.py",
     "deploy": "bench/deploy.py",

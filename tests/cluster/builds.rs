@@ -1,5 +1,6 @@
 //! Builds from Dockerfiles, buildpacks and repositories, on a real node.
 
+mod changes;
 mod frameworks;
 mod pins;
 mod plans;
