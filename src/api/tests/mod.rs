@@ -21,6 +21,7 @@ mod instances;
 mod left_volumes;
 pub(crate) mod memory;
 mod plan_builds;
+mod plans;
 mod project_changes;
 mod projects;
 mod releases;
@@ -224,6 +225,16 @@ impl World {
     }
 
     pub fn settle(&self) {
+        self.advance();
+        let state = self.store.state();
+        assert!(
+            state.apps.values().all(|app| app.deployment.is_none()),
+            "every deployment is over: {state:?}"
+        );
+    }
+
+    /// Runs the controller and the node for as long as they have work. A canary stays in progress.
+    pub fn advance(&self) {
         for _ in 0..20 {
             self.plan();
             // A successor with a volume waits for its predecessor to stop.
@@ -237,11 +248,6 @@ impl World {
             }
             self.all_ready();
         }
-        let state = self.store.state();
-        assert!(
-            state.apps.values().all(|app| app.deployment.is_none()),
-            "every deployment is over: {state:?}"
-        );
     }
 }
 

@@ -1,7 +1,7 @@
 //! Plans and deploys an image, a repository or a manifest. The forms are in `pages/new_app.rs`.
 
 use super::{
-    Action, Declared, Form, Outcome, Work, optional_number, projects, repository, respond, variables,
+    Action, Declared, Form, Outcome, Work, optional_number, plan, projects, repository, respond, variables,
 };
 use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
@@ -168,7 +168,11 @@ fn describe(plan: &v1::PlanReply) -> Markup {
 /// Builds the source if the plan has not, deploys, and opens the app's page once the feed has the app.
 async fn send(context: &Context, mut request: v1::DeployRequest) -> Result<Outcome, Status> {
     if request.is_unbuilt() {
+        let replaced = context.client.write(rpc::apps::PLAN, request.clone()).await?.compared_with;
         let built = source(context, false).await?;
+        if context.client.write(rpc::apps::PLAN, request.clone()).await?.compared_with != replaced {
+            return Err(Status::failed_precondition(plan::PLAN_CHANGED));
+        }
         request = with_build(request, built)?;
     }
     let reply = context.client.write(rpc::apps::DEPLOY, request).await?;

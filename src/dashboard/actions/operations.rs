@@ -11,8 +11,8 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("node-reboot", Administrator, reboot).destructive(),
     Action::new("node-leave", Administrator, leave).destructive(),
     Action::new("node-remove", Administrator, remove_dead_node).destructive(),
-    Action::new("operation-cancel", Deployer, undo).destructive(),
-    Action::new("operation-abandon", Deployer, abandon).destructive(),
+    Action::new("operation-cancel", Deployer, undo).destructive().urgent(),
+    Action::new("operation-abandon", Deployer, abandon).destructive().urgent(),
     Action::new("operation-resume", Deployer, resume),
 ];
 
@@ -62,14 +62,12 @@ fn remove_dead_node(form: &mut Form) -> Declared {
 
 fn undo(form: &mut Form) -> Declared {
     let id = form.subject("Undo operation", "id", "operation cancel");
-    form.note("Rollouts and restarts that have started still finish.");
     let request = v1::CancelOperationRequest { tenant: String::new(), id, abandon: false };
     Ok(operate(rpc::operations::CANCEL, request, "Undoing"))
 }
 
 fn abandon(form: &mut Form) -> Declared {
     let id = form.subject("Abandon operation", "id", "operation cancel");
-    form.note("Nothing is undone, so a database may stay closed or a node cordoned.");
     let request =
         v1::CancelOperationRequest { tenant: String::new(), id, abandon: form.flag("--abandon", true) };
     Ok(operate(rpc::operations::CANCEL, request, "Abandoned"))

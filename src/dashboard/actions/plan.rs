@@ -17,7 +17,8 @@ use tonic::{Code, Status};
 
 /// Stands for the fingerprint of a plan that could not be made. No plan has it.
 const NO_PLAN: &str = "none";
-const PLAN_CHANGED: &str = "The plan has changed, so nothing was done. Check it, and confirm again.";
+pub(super) const PLAN_CHANGED: &str =
+    "The plan has changed, so nothing was done. Check it, and confirm again.";
 
 /// The reply for `plan.js`: the command and the plan for the fields as they are.
 pub(super) async fn preview(name: &str, form: &mut Form) -> Result<Response<Body>, Status> {

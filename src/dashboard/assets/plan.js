@@ -17,8 +17,6 @@ export function fieldsOf(form) {
 export class Plan {
   /** The fingerprint of the plan on the screen. Empty if the action may go ahead without one. */
   #fingerprint = "";
-  /** Whether the plan on the screen is for the present fields. */
-  #isCurrent = false;
   #requests = 0;
   #timer = 0;
   /** The last request. The next one waits for it, because a plan may be slow and costly. */
@@ -29,13 +27,19 @@ export class Plan {
     this.form = form;
     this.region = form.querySelector("[data-plan]");
     this.isUrgent = form.hasAttribute("data-urgent");
+    form.toggleAttribute("data-outdated", true);
     form.addEventListener("input", ({ target }) => {
       if (target instanceof HTMLInputElement && target.name === "confirm") return;
-      this.#isCurrent = false;
+      form.toggleAttribute("data-outdated", true);
       this.#requests += 1;
       clearTimeout(this.#timer);
       this.#timer = window.setTimeout(() => this.refresh(), TYPING_PAUSE_MS);
     });
+  }
+
+  /** Whether the plan on the screen is for the present fields. */
+  get #isCurrent() {
+    return !this.form.hasAttribute("data-outdated");
   }
 
   /**
@@ -44,10 +48,10 @@ export class Plan {
    */
   async confirm(body) {
     if (!this.region || (this.isUrgent && !this.#isCurrent)) return true;
-    if (!this.#isCurrent) {
+    if (!this.#isCurrent || this.#fingerprint === NO_PLAN) {
       await this.refresh();
-      const isRisky = this.form.querySelector("[data-plan] .banner, [type=submit].danger") !== null;
-      if (!this.#isCurrent || (isRisky && this.#fingerprint !== "" && this.#fingerprint !== NO_PLAN)) return false;
+      // Without a plan, the request only gets the reason for its refusal.
+      if (!this.#isCurrent || !["", NO_PLAN].includes(this.#fingerprint)) return false;
     }
     body.set("plan", this.#fingerprint);
     body.set("shown", this.region.textContent ?? "");
@@ -74,6 +78,6 @@ export class Plan {
     else if (this.region) this.region.innerHTML = reply.plan;
     if (reply.isRefused) this.form.classList.add("refused");
     this.#fingerprint = reply.fingerprint ?? (this.isUrgent ? "" : NO_PLAN);
-    this.#isCurrent = true;
+    this.form.removeAttribute("data-outdated");
   }
 }

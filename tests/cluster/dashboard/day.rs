@@ -49,7 +49,7 @@ fn a_deployer_needs_no_terminal() {
         day.log_in(&[]);
         day.sets_the_store(&directory.path().join("store"));
         day.log_in(&["--tenant", "default", "--role", "deployer"]);
-        day.browser.until("return document.querySelectorAll('.top nav a').length === 5");
+        day.browser.until("return document.querySelectorAll('.top nav a').length === 6");
 
         let url = format!("http://{forge}/cgi-bin/git/shop");
         day.builds_without_its_page(&url, &directory.path().join("open"));
@@ -93,6 +93,8 @@ impl Day<'_> {
             let field = format!("{form} [name='{name}']");
             if *value == "on" { self.browser.click(&field) } else { self.browser.fill(&field, value) }
         }
+        // An action is sent only once its plan is on the screen.
+        self.browser.until(&format!("return $('{form}').dataset.outdated === undefined"));
         self.browser.click(&format!("{form} [data-busy]"));
     }
 
@@ -255,23 +257,25 @@ impl Day<'_> {
     }
 
     fn copies_the_project_and_removes_the_copy(&self) {
-        let is_idle = "return $('[id^=operation-]') === null";
+        let is_idle = "return [...document.querySelectorAll('[id^=operation-] .badge')].every((it) => it.textContent === 'done')";
         self.open("projects/wiki");
         self.browser.until(is_idle);
         self.browser.click("[data-dialog*='/do/project-restore']");
-        self.browser.sees("Its present data is backed up first");
+        self.browser.sees("Stops wiki-web during the restore.");
         self.browser.fill("dialog [name=to]", "copy");
-        self.browser.sees("wiki stays as it is");
-        assert!(self.browser.text_of("dialog .command code").ends_with(" --to copy"));
+        self.browser.sees("Project copy gets the data");
+        assert!(self.browser.text_of("dialog .command code").contains(" --to copy "));
 
         self.submit("dialog form", &[]);
         self.browser.sees("copy-web");
         self.browser.until(is_idle);
         self.act("project-rm", &[("confirm", "wiki")], "type copy to confirm");
         self.submit("dialog form", &[("confirm", "copy")]);
-        self.browser.sees("Removed copy.");
-        let apps = self.cli(&["app", "ls"]);
-        assert!(apps.contains("wiki-web") && !apps.contains("copy-web"), "{apps}");
+        self.browser.sees("Removing copy.");
+        wait_for("the copy's removal", SOON, || {
+            let apps = self.cli(&["app", "ls"]);
+            (apps.contains("wiki-web") && !apps.contains("copy-web")).then_some(()).ok_or(apps)
+        });
     }
 
     fn confirms_the_project(&self, project: &str) {

@@ -1,8 +1,10 @@
 //! The dashboard on three nodes: a smoke test in a browser, its security rules, and a lost quorum.
 
 mod browser;
+mod commands;
 mod day;
 mod metrics;
+mod recorder;
 mod repository;
 mod tenants;
 
@@ -159,6 +161,7 @@ fn deploys_and_follows_in_a_browser(stage: &Stage, browser: &Browser, url: &str)
     browser.click("main form .primary");
     browser.sees("Plan for shop v1");
     assert!(!stage.ok_at("node-1", &["app", "ls"]).contains("shop"));
+    browser.until("return $('dialog form').dataset.outdated === undefined");
     browser.click("dialog [type=submit]");
     browser.sees("1 of 1 ready");
 
@@ -226,12 +229,13 @@ fn shows_text_and_no_secrets(session: &Curl) {
 
     let manifest = "app = 'shop'\nimage = 'shop:1'\nenv.KEY = { secret = 'key' }\nprocess.web.port = 8080";
     let plan =
-        post("plan", &[("from", "manifest"), ("manifest", manifest)]).expect(200, "already exists").json();
+        post("plan", &[("from", "manifest"), ("manifest", manifest)]).expect(200, "Plan for shop").json();
     let request = plan["html"].as_str().unwrap().split("name=\"request\" value=\"").nth(1).unwrap();
     let request = ("request", request.split('"').next().unwrap());
-    // As if the plan had been made before the app existed.
-    post("deploy", &[request]).expect(409, "somebody has deployed or removed shop");
-    post("deploy", &[request, ("replaces", "1")]).expect(200, "Deploying shop v2");
+    let shown = post("try/deploy", &[request]).expect(200, "already exists").json();
+    post("deploy", &[request, ("plan", "of-another-release")]).expect(409, "The plan has changed");
+    post("deploy", &[request, ("plan", shown["fingerprint"].as_str().unwrap())])
+        .expect(200, "Deploying shop v2");
     wait_for("the rollout", SOON, || {
         let page = session.get("/ui/apps/shop").body;
         (page.contains("<span>v2</span>") && !page.contains("Rollout of")).then_some(()).ok_or(page)
@@ -248,11 +252,13 @@ fn shows_text_and_no_secrets(session: &Curl) {
 fn edits_the_app(session: &Curl) {
     let post =
         |action: &str, body: &str| same_origin(session).post(&format!("/ui/do/{action}?app=shop"), body);
-    let plan = post("try/settings", "key.web.memory=64MB").expect(200, "process.web.memory").json();
+    let plan =
+        post("try/settings", "process=web&key.web.memory=64MB").expect(200, "process.web.memory").json();
     let shown = plan["fingerprint"].as_str().unwrap();
-    post("settings", &format!("key.web.memory=65MB&plan={shown}")).expect(409, "The plan has changed");
+    post("settings", &format!("process=web&key.web.memory=65MB&plan={shown}"))
+        .expect(409, "plan has changed");
     assert!(!session.get("/ui/do/export?app=shop").expect(200, "process.web").body.contains("64MB"));
-    post("settings", &format!("key.web.memory=64MB&plan={shown}")).expect(200, "Deploying shop");
+    post("settings", &format!("process=web&key.web.memory=64MB&plan={shown}")).expect(200, "Deploying shop");
     post("settings", "set=web.memroy%3D1GB").expect(400, "memroy");
 
     post("domain-add", "host=store.localhost&tls=off").expect(200, "Deploying shop");

@@ -61,6 +61,7 @@ fn click_action(browser: &Browser, action: &str) {
 }
 
 fn confirm(browser: &Browser, result: &str) {
+    browser.until("return $('dialog form').dataset.outdated === undefined");
     browser.click("dialog [type=submit]");
     browser.sees(result);
 }
