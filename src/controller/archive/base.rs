@@ -3,6 +3,7 @@
 use super::catalogue::{self, RETENTION_LABEL};
 use super::{AUTHOR, Archiver, RETRY_INTERVAL, Subject, next_failure, notice};
 use crate::backups::Access;
+use crate::backups::built_in::is_too_large;
 use crate::backups::series::retry_at_ms;
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{self, Store, built_in};
@@ -11,6 +12,7 @@ use nodectl_model::database::archive::{Archive, BaseBackup, ROOT};
 use nodectl_model::ids::AppKey;
 use nodectl_model::resources::Bytes;
 use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::database_job::Work;
 use nodectl_proto::v1::{self, BackupJobFailure, StoredSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,9 +69,22 @@ impl Archiver {
                     let _ = self.store.propose(AUTHOR, action).await;
                     self.expire(key).await;
                 }
-                Err(error) => tracing::warn!(%error, database = %key, "could not make a base backup"),
+                Err(error) => {
+                    tracing::warn!(%error, database = %key, "could not make a base backup");
+                    if error.kind() == Kind::StoreFull
+                        && let Err(error) = self.delete_unused_data(&archive.path).await
+                    {
+                        tracing::warn!(%error, database = %key, "could not delete a partial base backup");
+                    }
+                }
             }
         }
+    }
+
+    async fn delete_unused_data(&self, path: &str) -> Result<(), BackupJobFailure> {
+        let access = Access::open(&self.store.view().state, &self.vault)?;
+        let prune = Operation::Prune(v1::PruneJob { repository: path.to_owned(), ..Default::default() });
+        self.runner.run_job(None, access.job(prune)).await.map(drop)
     }
 
     /// Also reaches the archives of removed databases.
@@ -130,6 +145,11 @@ impl Archiver {
         let now_ms = self.store.now().unix_ms;
         shorten_on_full_holders(&state, key, &mut bases, now_ms);
         let mut expired = expendable(&mut bases, live_path, now_ms);
+        if let Some((path, base)) =
+            bases.last().filter(|it| state.database(key).is_none() && is_abandoned(it, now_ms))
+        {
+            expired.entry(path.clone()).or_default().push(base.id.clone());
+        }
         // WAL without a base backup is of no use. The node deletes it only if there is still none.
         without_base.retain(|path| Some(path.as_str()) != live_path);
         expired.extend(without_base.into_iter().map(|path| (path, Vec::new())));
@@ -149,6 +169,12 @@ impl Archiver {
         }
         Ok(())
     }
+}
+
+/// Whether the built-in store may delete the last base backup of a removed database, which a bucket would keep. Its WAL
+/// may reach a day further.
+fn is_abandoned((path, base): &(String, StoredSnapshot), now_ms: u64) -> bool {
+    built_in::holder_in(path).is_some() && base.time_ms + built_in::RETENTION_MS + 86_400_000 <= now_ms
 }
 
 /// 0 unless the archive is on a holder that has been full.
@@ -187,12 +213,16 @@ fn is_being_restored(state: &ClusterState, key: &AppKey) -> bool {
 /// A base backup waits for the first upload of WAL, so that the two leave no gap.
 fn is_due(state: &ClusterState, store: &Store, archive: &Archive, now_ms: u64) -> bool {
     let Some((_, lsn)) = archive.end else { return false };
+    let policy = state.backup_policy(store, &backup::Subject::Cluster);
     if let Some(failure) = &archive.base_failure {
+        if failure.at_ms >= store.set_at_ms && is_too_large(state, &archive.path, failure) {
+            return policy.due_after(failure.at_ms).is_some_and(|next_ms| next_ms <= now_ms);
+        }
         return retry_at_ms(failure, store, now_ms) <= now_ms;
     }
     let Some(base) = archive.base.filter(|_| !archive.lacks_base()) else { return true };
 
-    let next_ms = state.backup_policy(store, &backup::Subject::Cluster).due_after(base.started_ms);
+    let next_ms = policy.due_after(base.started_ms);
     // A time in the future is from clocks that ran ahead.
     let is_old = base.started_ms > now_ms + 60_000 || next_ms.is_some_and(|next_ms| next_ms <= now_ms);
     // A full holder can delete WAL only once a base backup has taken its place.

@@ -55,6 +55,11 @@ impl Archiver {
                 continue;
             };
 
+            if is_waiting_for_space(&archive) {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+
             let (path, began) = (archive.path.as_str(), Instant::now());
             let from = known.as_ref().filter(|(known, _)| known == path).map(|(_, end)| *end).or(archive.end);
             let was_failing = failures > 0 || archive.wal_failure.is_some();
@@ -133,7 +138,8 @@ impl Archiver {
             let archive = state.database_archive(&database).unwrap_or_default();
             let end = archive.end;
             // Nobody has planned disk space for a store that they did not set.
-            let is_minimal = archive.wal_failure.is_some() && built_in::holder_in(&archive.path).is_some();
+            let is_minimal = archive.wal_failure.is_some() && built_in::holder_in(&archive.path).is_some()
+                || is_waiting_for_space(&archive);
             let interval = if is_minimal { MINIMAL_HOLD_INTERVAL } else { HOLD_INTERVAL };
             let from_lsn = is_on.then(|| end.map_or(0, |(_, lsn)| lsn));
             let segment = from_lsn.map(|lsn| lsn / SEGMENT_BYTES);
@@ -212,6 +218,11 @@ pub async fn flush(
             (Progress::Continued | Progress::Rewound, _) => {}
         }
     }
+}
+
+/// WAL is of no use without a base backup, so it must not fill a built-in store in which none fits.
+fn is_waiting_for_space(archive: &Archive) -> bool {
+    archive.base.is_none() && archive.base_failure.is_some() && built_in::holder_in(&archive.path).is_some()
 }
 
 fn upload_from(from: Option<End>) -> Work {

@@ -207,6 +207,7 @@ fn holder_of_archive(operation: &Operation) -> Option<NodeId> {
     built_in::holder_in(match operation {
         Operation::Database(job) => &job.repository,
         Operation::ListSnapshots(job) => &job.repository,
+        Operation::Prune(job) => &job.repository,
         Operation::Verify(job) => &job.repository,
         _ => return None,
     })

@@ -1,6 +1,6 @@
 //! Chooses the jobs to start. Pure. A repository has one job at a time, so pruning never meets a write.
 
-use super::built_in::{must_trim, surplus};
+use super::built_in::{abandoned, must_trim, surplus};
 use super::operation::{Operation, Replacement, Task};
 use super::retention::expendable;
 use super::series::{Series, is_up, retry_at_ms, subjects};
@@ -13,6 +13,7 @@ use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::volume_move::companions;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Spares the store at midnight. Restores may exceed it, since an app waits for them.
 const JOBS: Limits = Limits { per_tenant: 8, total: 24, reserve: 2 };
@@ -295,8 +296,9 @@ impl Planner<'_> {
     fn prune(&mut self, series: &Series) {
         let (repository, now_ms) = (&series.repository, self.now_ms);
         let is_full = must_trim(self.state, series);
-        let is_due =
-            self.store.is_on && (is_full || repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
+        let mut ids = abandoned(self.state, series, now_ms);
+        let has_expired = repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        let is_due = self.store.is_on && (is_full || has_expired || !ids.is_empty());
         // An outdated catalogue may name a newest backup that the store no longer has.
         if !is_due
             || !self.state.is_lineage_readable()
@@ -311,13 +313,13 @@ impl Planner<'_> {
         let needed = self.state.backups_with_needed_images();
         let expired = expendable(&backups)
             .filter(|backup| backup.expires_at_ms <= now_ms && !needed.contains(backup.id.as_str()));
-        let mut ids: Vec<String> = expired.map(|backup| backup.id.clone()).collect();
+        ids.extend(expired.map(|backup| backup.id.clone()));
         if is_full {
             let failures = repository.backup_failure.as_ref().map_or(0, |failure| failure.count);
-            ids.extend(surplus(&backups, series.is_deleted(), failures, now_ms));
-            ids.sort();
-            ids.dedup();
+            ids.extend(surplus(&backups, failures, now_ms));
         }
+        let mut seen = BTreeSet::new();
+        ids.retain(|id| seen.insert(id.clone()));
         self.start(Work::Prune(ids), vec![series.subject().clone()], None);
     }
 }

@@ -1,6 +1,7 @@
 //! The standing of each volume's backups, and the cluster's: what is due, late or failing. Pure. The schedule,
 //! alerts, metrics and the API all read it here.
 
+use super::built_in::is_too_large;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backoff::Backoff;
@@ -93,7 +94,16 @@ impl Series {
         series.is_replaced = series.lacks_current_copy(store);
         let due_ms = if series.is_replaced { due_ms.min(now_ms) } else { due_ms };
         let failure = series.repository.backup_failure.as_ref();
-        series.next_at_ms = Some(failure.map_or(due_ms, |failure| retry_at_ms(failure, store, now_ms)));
+        series.next_at_ms = match failure {
+            Some(failure)
+                if failure.at_ms >= store.set_at_ms
+                    && is_too_large(state, &series.repository.store_id, failure) =>
+            {
+                series.policy.due_after(failure.at_ms.min(now_ms))
+            }
+            Some(failure) => Some(retry_at_ms(failure, store, now_ms)),
+            None => Some(due_ms),
+        };
         series
     }
 

@@ -14,8 +14,12 @@ pub(super) const ACTIONS: &[Action] =
 
 async fn set(form: &mut Form) -> Declared {
     let context = form.context();
-    let store = context.read(rpc::backups::GET_STORE, v1::GetBackupStoreRequest {}).await?;
+    let mut store = context.read(rpc::backups::GET_STORE, v1::GetBackupStoreRequest {}).await?;
     form.name("Set", "the backup store", "backups set");
+    // The built-in store's short retention is no default for a bucket.
+    if store.is_on && store.url == nodectl_model::backup::built_in::URL {
+        store.url.clear();
+    }
     let is_new = store.url.is_empty();
     let retention =
         if is_new { String::new() } else { format_period(Duration::from_millis(store.retention_ms)) };

@@ -142,6 +142,34 @@ fn full_holder_gives_up_old_backups_once_and_keeps_the_newest() {
 }
 
 #[test]
+fn volume_that_never_fits_waits_for_its_schedule() {
+    let mut cluster = Cluster::with_built_in_store();
+    cluster.world.advance(DAY);
+    cluster.is_broken = true;
+    for _ in 0..5 {
+        cluster.world.advance(Duration::from_secs(300));
+        cluster.work();
+    }
+
+    let next_ms = cluster.series("data").next_at_ms.unwrap();
+    assert_eq!(next_ms % 86_400_000, 0, "midnight");
+}
+
+#[test]
+fn last_backup_of_a_removed_volume_expires_after_a_week() {
+    let mut cluster = Cluster::with_built_in_store();
+    cluster.world.state.volumes.remove(&volume("data"));
+    let count_after = |cluster: &mut Cluster, days: u32| {
+        cluster.world.advance(days * DAY);
+        let job = plan(&cluster.world.state, &[], cluster.world.now.unix_ms).pop();
+        job.map_or(0, |job| if let Work::Prune(ids) = job.work { ids.len() } else { 0 })
+    };
+
+    assert_eq!(count_after(&mut cluster, 6), 0);
+    assert_eq!(count_after(&mut cluster, 1), 1);
+}
+
+#[test]
 fn backups_in_an_earlier_store_stay_restorable_until_they_expire() {
     let mut cluster = Cluster::new("'data:/data'");
     cluster.work();
