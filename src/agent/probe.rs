@@ -36,11 +36,9 @@ pub struct Probe {
 /// Defaults the Host header to the process's first route: frameworks reject hosts they don't serve.
 /// In a project, a command also needs the port open, since a database's check may pass while it initializes.
 pub(super) fn with_defaults(health: &Health, assignment: &Assignment) -> Health {
-    let routes = assignment.release.spec.routes.iter();
-    let own = routes.filter(|route| route.process == assignment.instance.process);
-    let host = own.filter_map(|route| route.host.as_deref()).min_by_key(|host| host.starts_with('*'));
     let mut health = health.clone();
-    health.target.host = health.target.host.or_else(|| host.map(|host| host.replace('*', "health")));
+    let route_host = || assignment.release.spec.health_check_host(&assignment.instance.process);
+    health.target.host = health.target.host.or_else(route_host);
     health.target.visitor_scheme = visitor::scheme_of(&health, assignment);
 
     if assignment.release.spec.network.project.is_some() && matches!(health.check, Check::Command { .. }) {

@@ -363,8 +363,12 @@ impl Host for TestHost {
         reply.map_err(|error| HostError::Unable(format!("could not list the node's own ports: {error}")))
     }
 
-    async fn request_page(&self, _: InstanceId, _: &FrontPage) -> Result<PageReply, HostError> {
-        Err(HostError::Unable("this host cannot request pages".into()))
+    async fn request_page(&self, _: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
+        if page.host != "rejected.test" {
+            return Err(HostError::Unable("this host cannot request pages".into()));
+        }
+        let outcome = nodectl_model::app::front_page::PageOutcome::Status(400);
+        Ok(PageReply { outcome, log_tail: Vec::new(), last_status: None })
     }
 
     async fn scan_layer(&self, _: InstanceId) -> Result<LayerFiles, HostError> {

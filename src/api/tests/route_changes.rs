@@ -152,3 +152,14 @@ async fn a_dry_run_names_no_replaced_instance() {
     let dry_run = super::dry_runs::dry_run(&world, nodectl_proto::rpc::edits::SET, request).await.unwrap();
     assert_eq!(dry_run.effects, ["v2 of shop replaces v1."]);
 }
+
+#[tokio::test]
+async fn a_host_at_which_the_health_check_would_fail_is_refused() {
+    let world = World::new().await;
+    let manifest = |hosts: &str| format!("app = 'shop'\nroute = [{hosts}]\nprocess.web.health = '/up'");
+    world.deployed(&manifest("")).await;
+
+    let refusal = world.deploy(&manifest("{host = 'rejected.test'}")).await.unwrap_err();
+    assert!(refusal.message().contains("host rejected.test, at which GET /up answered 400"), "{refusal}");
+    world.deploy(&manifest("{host = 'a.test'}, {host = 'rejected.test'}")).await.unwrap();
+}

@@ -4,13 +4,21 @@ use super::rollback::has_same_settings;
 use super::{App, AppSpec, Release, RouteSpec};
 use crate::ClusterState;
 use crate::cluster::features::LEVEL_8;
-use crate::ids::{Digest, ReleaseNumber};
+use crate::ids::{Digest, ProcessName, ReleaseNumber};
 use crate::routes::options::RouteOptions;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl AppSpec {
+    /// The default `Host` of a process's health checks: that of its first route, since frameworks reject hosts that
+    /// they do not serve.
+    pub fn health_check_host(&self, process: &ProcessName) -> Option<String> {
+        let own = self.routes.iter().filter(|route| route.process == *process);
+        let host = own.filter_map(|route| route.host.as_deref()).min_by_key(|host| host.starts_with('*'));
+        host.map(|host| host.replace('*', "health"))
+    }
+
     /// Whether `other` has other routes, and is otherwise the same.
     pub fn differs_only_in_routes(&self, other: &AppSpec) -> bool {
         if self.routes == other.routes || self.hash_suffix() != other.hash_suffix() {

@@ -127,6 +127,7 @@ impl Api {
         let Plan { prepared, mut reply, base, is_stopped } = plan;
         left_volumes::check(&prepared, options.leave_volumes || options.dry_run)?;
         exposed_routes::check(&prepared, Occasion::Edit)?;
+        Box::pin(self.check_health_hosts(&prepared)).await?;
         let amendment = route_change::plan_amendment(&prepared);
         let is_amendment = amendment.is_some();
         let Prepared { action, spec, image, urls, state, .. } = prepared;

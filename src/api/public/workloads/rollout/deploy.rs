@@ -88,6 +88,7 @@ impl Api {
             super::left_volumes::check(&prepared, request.leave_volumes)?;
             super::former_name::check(&prepared, request.leave_volumes)?;
             exposed_routes::check(&prepared, exposed_routes::occasion(&request))?;
+            Box::pin(self.check_health_hosts(&prepared)).await?;
             super::environments::check_consent(&prepared, request.replace_environment)?;
             if let Some(refusal) = tag.refusal(&prepared, request.reset_scale) {
                 return Err(Fault::Conflict(refusal));

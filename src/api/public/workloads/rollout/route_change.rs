@@ -1,15 +1,21 @@
 //! Prepares and confirms a change of routes alone. See `model::apply::route_change`.
 
 use super::deploy::{Prepared, content_hash};
-use crate::Api;
+use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::{Basis, Metadata};
-use nodectl_model::app::{AppSpec, Release};
+use nodectl_model::app::front_page::{FrontPage, PageOutcome};
+use nodectl_model::app::{AppSpec, Check, Release};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, Digest};
+use nodectl_model::instance::Instance;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// An app rejects a host at once. One that hangs must not delay the change.
+const REJECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The release of which this image and spec change only the routes: the serving one, or the one being deployed.
 pub(crate) fn changed_release<'a>(
@@ -110,7 +116,49 @@ pub(super) fn rerouted_app(state: &ClusterState, action: &Action) -> Option<AppK
     }
 }
 
+/// The request of the instance's HTTP health check under `spec`, if the routes of `spec` give it another host.
+fn changed_check(old: &AppSpec, spec: &AppSpec, instance: &Instance) -> Option<FrontPage> {
+    let health = &spec.processes.get(&instance.process)?.health;
+    let Check::Http { path } = &health.check else { return None };
+    let host = spec.health_check_host(&instance.process);
+    let target = &health.target;
+    let is_plain = target.host.is_none() && target.port.is_none() && target.headers.is_empty();
+    if !is_plain || host == old.health_check_host(&instance.process) {
+        return None;
+    }
+
+    let host = host.or_else(|| instance.observed.address.map(|address| address.to_string()))?;
+    Some(FrontPage::new(&host, false).at(path))
+}
+
 impl Api {
+    /// Refuses a change of routes after which the app would reject its own health check. No rollout shows that, so
+    /// the app would be down after its next restart.
+    pub(crate) async fn check_health_hosts(&self, prepared: &Prepared) -> Result<(), Fault> {
+        let Prepared { state, app: key, image, spec, .. } = prepared;
+        let Some(old) = changed_release(state, key, image, spec) else { return Ok(()) };
+
+        let ready = state.instances_of(key).filter(|it| it.release == old.number && it.is_ready());
+        let checks: BTreeMap<_, _> = ready
+            .filter_map(|it| Some((it.process.clone(), (it.id, changed_check(&old.spec, spec, it)?))))
+            .collect();
+        for (process, (instance, page)) in checks {
+            let reply =
+                tokio::time::timeout(REJECTION_TIMEOUT, self.host.request_page(instance, &page)).await;
+            if let Ok(Ok(reply)) = reply
+                && matches!(reply.outcome, PageOutcome::Status(400..=421) | PageOutcome::Rejected)
+            {
+                return Err(Fault::Conflict(format!(
+                    "the health check of {key}/{process} would use the host {}, at which {}: have the app accept \
+                     that host first, as with Django's ALLOWED_HOSTS, or set {process}.health.host",
+                    page.host,
+                    page.describe(reply.outcome)
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Waits until all reachable nodes have the change of routes that has just been committed.
     pub(super) async fn await_routes_of(&self, key: &AppKey) {
         let Some(routes_index) = self.store.shared_view().state.app(key).map(|app| app.modified) else {
