@@ -138,7 +138,7 @@ fn user_fields(form: &mut Form, verb: &str, subcommand: &str) -> (String, v1::Re
 }
 
 fn lose_last_owner(form: &mut Form) -> bool {
-    form.consent("force", "Even if the tenant loses its last owner", "--force")
+    form.consent("--force", "Even if the tenant loses its last owner")
 }
 
 fn with_departure(message: String, departure: Option<v1::UserDeparture>) -> Outcome {

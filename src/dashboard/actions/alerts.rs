@@ -56,15 +56,15 @@ async fn add_receiver(form: &mut Form) -> Declared {
         from: form.input("from", "From").hint("for email").option("--from"),
         to: form.input("to", "To").hint("for email").options("--to"),
         teams: form.input("teams", "Teams").hint("all").options("--team"),
-        critical_only: form.switch("critical_only", "Only critical alerts", "--critical-only"),
-        deploys: form.switch("deploys", "Also finished deploys", "--deploys"),
+        critical_only: form.switch("--critical-only", "Only critical alerts"),
+        deploys: form.switch("--deploys", "Also finished deploys"),
         ..Default::default()
     };
     form.flag("--password-stdin", !request.password.is_empty());
     form.note("The URL and the password are stored encrypted, and are never shown again.");
 
     // The CLI's command exists to change a receiver too, so the server does not refuse this.
-    if !form.consent("replace", "Replace the receiver of this name", "") && form.is_posted {
+    if !form.consent_named("replace", "", "Replace the receiver of this name") && form.is_posted {
         let list =
             context.read(rpc::alerts::LIST_RECEIVERS, v1::ListAlertReceiversRequest::default()).await?;
         if list.receivers.iter().any(|it| it.name == name) {

@@ -89,7 +89,7 @@ fn scale(form: &mut Form) -> Declared {
         form.object("change a count".to_owned());
     }
 
-    request.waits = form.consent("waits", "Leave the instances that do not fit pending", "--yes");
+    request.waits = form.consent_named("waits", "--yes", "Leave the instances that do not fit pending");
     Ok(change(rpc::apps::SCALE, request, format!("Scaling {app}.")))
 }
 
@@ -110,7 +110,7 @@ fn count_field(status: &v1::AppStatus, process: &v1::ProcessStatus) -> (String, 
 fn remove(form: &mut Form) -> Declared {
     let app = form.subject("Remove", "app", "app rm");
     form.confirm_by_typing(&app);
-    let volumes = form.switch("volumes", "Also move its volumes to the trash", "--volumes");
+    let volumes = form.switch("--volumes", "Also move its volumes to the trash");
 
     let outcome = Outcome::Moved(format!("Removing {app}."), widgets::url("apps", &[]));
     Ok(call(rpc::apps::REMOVE, v1::AppRequest { app, volumes, ..Default::default() }, |_| outcome))
@@ -130,18 +130,16 @@ fn roll_back(form: &mut Form) -> Declared {
 
     let edits = context.app(&app).map_or(&[][..], |status| status.edits.as_slice());
     let mut request = v1::RollbackRequest { app, release: Some(release), ..Default::default() };
-    request.with_secrets =
-        form.switch("with_secrets", "Take secrets and restrictions back too", "--with-secrets");
+    request.with_secrets = form.switch("--with-secrets", "Take secrets and restrictions back too");
     if !edits.is_empty() {
-        request.discard_edits = form.switch("discard_edits", "Drop these edits", "--discard-edits");
+        request.discard_edits = form.switch("--discard-edits", "Drop these edits");
         form.show(widgets::list(edits));
     }
-    request.run_release_command =
-        form.switch("run_release_command", "Run the release command again", "--run-release-command");
+    request.run_release_command = form.switch("--run-release-command", "Run the release command again");
     request.force = form.supersede();
 
     let may_restore = context.identity().deploys_in_whole_tenant();
-    if may_restore && form.switch("with_data", "Take its databases and volumes back too", "--with-data") {
+    if may_restore && form.switch("--with-data", "Take its databases and volumes back too") {
         return Ok(operate(rpc::data_rollbacks::START, request, "Started"));
     }
     Ok(call(rpc::apps::ROLLBACK, request, |reply| Outcome::deploying(&reply)))

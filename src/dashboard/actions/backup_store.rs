@@ -40,8 +40,7 @@ async fn set(form: &mut Form) -> Declared {
     request.secret_access_key =
         form.input("secret_access_key", "Secret access key").hint(kept).secret().value();
     form.option("--credentials", if request.access_key_id.is_empty() { "" } else { "credentials" });
-    request.uses_machine_role =
-        form.consent("machine_role", "Use the role of each node's machine", "--machine-role");
+    request.uses_machine_role = form.consent("--machine-role", "Use the role of each node's machine");
     request.ca_pem =
         given(form.input("ca", "The endpoint's private CA, in PEM format").hint(kept).lines(2).value());
     form.option("--ca", if request.ca_pem.is_some() { "ca.pem" } else { "" });

@@ -42,9 +42,8 @@ fn connect(form: &mut Form) -> Declared {
     let token = field.secret().value();
     form.note("The token is stored encrypted. An SSH URL gets a deploy key instead.");
     form.flag("--token-stdin", !token.is_empty());
-    let allow_http =
-        form.switch("allow_http", "Send the token even if the URL is plain http", "--allow-http");
-    let has_previews = form.switch("previews", "Deploy a preview of each pull request", "--previews");
+    let allow_http = form.switch("--allow-http", "Send the token even if the URL is plain http");
+    let has_previews = form.switch("--previews", "Deploy a preview of each pull request");
     form.flag("--no-previews", !has_previews);
 
     let title = format!("Connected {app}");

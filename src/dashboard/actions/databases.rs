@@ -33,7 +33,7 @@ fn create(form: &mut Form) -> Declared {
         .option("--members");
     let image = form.input("image", "Image").hint("the official one").option("--image");
     let label = "Start on the undeleted volumes of the removed database of this name";
-    let reuse_volumes = form.consent("reuse_volumes", label, "--reuse-volumes");
+    let reuse_volumes = form.consent("--reuse-volumes", label);
 
     let memory_bytes = (!memory.is_empty()).then(|| parse_bytes(&memory)).transpose();
     let outcome = moved(format!("Creating {name}."), &name);
@@ -77,7 +77,7 @@ async fn attach(form: &mut Form) -> Declared {
             .input("variable", "Variable")
             .hint("DATABASE_URL, or REDIS_URL for Valkey")
             .option("--as"),
-        replace: form.switch("replace", "Detach the database that has this variable now", "--replace"),
+        replace: form.switch("--replace", "Detach the database that has this variable now"),
         roll: form.roll(),
         ..Default::default()
     };
@@ -135,11 +135,7 @@ async fn restore(form: &mut Form) -> Declared {
     let request = v1::CopyDatabaseRequest {
         name: name.clone(),
         at_us: at_ms.map(|at_ms| at_ms * 1000),
-        accept_data_loss: form.consent(
-            "accept_data_loss",
-            "Stop at a gap in the backups",
-            "--accept-data-loss",
-        ),
+        accept_data_loss: form.consent("--accept-data-loss", "Stop at a gap in the backups"),
         ..Default::default()
     };
 
@@ -148,7 +144,7 @@ async fn restore(form: &mut Form) -> Declared {
     let field =
         form.input("new", "New database").initial(&initial).hint("the same name, if that was removed");
     let new_name = Some(field.value()).filter(|new| !new.is_empty()).unwrap_or_else(|| name.clone());
-    if exists && form.switch("keep_name", &format!("Instead, restart {name} on that data"), "--keep-name") {
+    if exists && form.switch("--keep-name", &format!("Instead, restart {name} on that data")) {
         return Ok(operate(rpc::database_admin::RESTORE, request, "Started"));
     }
 
@@ -196,7 +192,7 @@ fn upgrade(form: &mut Form) -> Declared {
 fn change_password(form: &mut Form) -> Declared {
     let name = form.subject("Change", "name", "db password");
     form.title = format!("Change the password of {name}");
-    let now = form.switch("now", "Revoke the old password first", "--now");
+    let now = form.switch("--now", "Revoke the old password first");
     let request = v1::ChangeDatabasePasswordRequest { tenant: String::new(), name, now };
     Ok(operate(rpc::database_admin::CHANGE_PASSWORD, request, "Started"))
 }

@@ -121,7 +121,7 @@ async fn deploy(form: &mut Form) -> Declared {
     request.force = form.supersede();
     request.leave_volumes = form.leave_volumes("--yes");
     request.replace_environment =
-        form.consent("replace_environment", "Replace the app's environment", "--yes");
+        form.consent_named("replace_environment", "--yes", "Replace the app's environment");
 
     if form.is_posted {
         let plan = context

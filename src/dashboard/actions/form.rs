@@ -102,15 +102,20 @@ impl Form {
         self.draw_box("check", name, label, is_initially_on)
     }
 
-    /// A box that is the command's `flag`.
-    pub fn switch(&mut self, name: &str, label: &str, flag: &str) -> bool {
-        let is_on = self.checkbox(name, label, false);
+    /// A box that is the command's `flag`. The field of `--with-data` is named `with_data`.
+    pub fn switch(&mut self, flag: &str, label: &str) -> bool {
+        let is_on = self.checkbox(&field_name(flag), label, false);
         self.tie(flag, "tick", label);
         self.flag(flag, is_on)
     }
 
-    /// A [`Self::switch`] that answers a refusal, and appears after one. `flag` is empty if the CLI needs none.
-    pub fn consent(&mut self, name: &str, label: &str, flag: &str) -> bool {
+    /// A [`Self::switch`] that answers a refusal, and appears after one.
+    pub fn consent(&mut self, flag: &str, label: &str) -> bool {
+        self.consent_named(&field_name(flag), flag, label)
+    }
+
+    /// For a `flag` with several meanings, such as `--yes`. It is empty if the CLI needs none.
+    pub fn consent_named(&mut self, name: &str, flag: &str, label: &str) -> bool {
         let is_on = self.draw_box("check consent", name, label, false);
         self.tie(flag, "tick", label);
         self.flag(flag, is_on)
@@ -124,11 +129,11 @@ impl Form {
     }
 
     pub fn supersede(&mut self) -> bool {
-        self.consent("force", "Supersede the rollout in progress", "--force")
+        self.consent("--force", "Supersede the rollout in progress")
     }
 
     pub fn leave_volumes(&mut self, flag: &str) -> bool {
-        self.consent("leave_volumes", "Leave behind the volumes that are no longer mounted", flag)
+        self.consent_named("leave_volumes", flag, "Leave behind the volumes that are no longer mounted")
     }
 
     /// The rollout of a changed variable, which the dialog does not wait for.
@@ -237,4 +242,8 @@ impl Form {
             }
         } }
     }
+}
+
+fn field_name(flag: &str) -> String {
+    flag.trim_start_matches('-').replace('-', "_")
 }

@@ -49,7 +49,7 @@ fn leave(form: &mut Form) -> Declared {
     form.name("Remove", &node, "node leave");
     form.option("--node", &node);
     form.confirm_by_typing(&node);
-    let force = form.consent("force", "Strand the data of the volumes that cannot move", "--force");
+    let force = form.consent("--force", "Strand the data of the volumes that cannot move");
     Ok(operate(rpc::node_maintenance::LEAVE, v1::LeaveNodeRequest { node, force }, "Started"))
 }
 

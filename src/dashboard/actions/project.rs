@@ -36,9 +36,8 @@ async fn deploy(form: &mut Form, update: bool) -> Declared {
     }
     if update {
         request.leave_volumes = form.leave_volumes("--leave-volumes");
-        request.no_backup = form.consent("no_backup", "Update without a backup", "--no-backup");
-        request.remove_orphans =
-            form.switch("remove_orphans", "Remove the services that it no longer has", "--remove-orphans");
+        request.no_backup = form.consent("--no-backup", "Update without a backup");
+        request.remove_orphans = form.switch("--remove-orphans", "Remove the services that it no longer has");
     }
     form.output();
 
@@ -50,7 +49,7 @@ async fn deploy(form: &mut Form, update: bool) -> Declared {
 
 fn back_up(form: &mut Form) -> Declared {
     let project = form.subject("Back up", "project", "project backup");
-    let stop = form.switch("stop", "Stop the project even if its volumes are on one node", "--stop");
+    let stop = form.switch("--stop", "Stop the project even if its volumes are on one node");
     let request = v1::BackUpProjectRequest { project, stop, ..Default::default() };
     Ok(call(rpc::project_backups::CREATE, request, started))
 }
@@ -60,26 +59,10 @@ fn restore(form: &mut Form) -> Declared {
         project: form.subject("Restore", "project", "project restore"),
         id: form.parameter("id"),
         new_name: form.input("to", "Make a copy instead").hint("a new name").option("--to"),
-        share_databases: form.consent(
-            "share_databases",
-            "Let the copy use the same managed databases",
-            "--share-databases",
-        ),
-        in_place: form.consent(
-            "in_place",
-            "Delete the present volumes once they are backed up",
-            "--in-place",
-        ),
-        skip_space_check: form.consent(
-            "ignore_space",
-            "Try although the data seems not to fit",
-            "--ignore-space",
-        ),
-        partial: form.consent(
-            "partial",
-            "Leave the volumes whose data is out of reach as they are",
-            "--partial",
-        ),
+        share_databases: form.consent("--share-databases", "Let the copy use the same managed databases"),
+        in_place: form.consent("--in-place", "Delete the present volumes once they are backed up"),
+        skip_space_check: form.consent("--ignore-space", "Try although the data seems not to fit"),
+        partial: form.consent("--partial", "Leave the volumes whose data is out of reach as they are"),
         ..Default::default()
     };
     form.option("--id", &request.id);
@@ -103,7 +86,7 @@ fn started(operation: v1::Operation) -> Outcome {
 fn remove(form: &mut Form) -> Declared {
     let project = form.subject("Remove", "project", "project rm");
     form.confirm_by_typing(&project);
-    let volumes = form.switch("volumes", "Also move its volumes to the trash", "--volumes");
+    let volumes = form.switch("--volumes", "Also move its volumes to the trash");
 
     let outcome = Outcome::Moved(format!("Removing {project}."), widgets::url("apps", &[]));
     let request = v1::RemoveProjectRequest { project, volumes, ..Default::default() };

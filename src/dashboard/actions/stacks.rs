@@ -21,7 +21,7 @@ fn create(form: &mut Form) -> Declared {
     form.name("Create", "a stack", "image stack add");
     let name = form.input("name", "Name").required().argument();
     let is_administrator = form.context().identity().is_administrator;
-    let cluster = is_administrator && form.switch("cluster", "Offer it to all tenants", "--cluster");
+    let cluster = is_administrator && form.switch("--cluster", "Offer it to all tenants");
     let stack = Some(v1::StackRequest { tenant: String::new(), name, cluster });
     Ok(define(form, v1::SetStackRequest { stack, create: true, ..Default::default() }))
 }
@@ -51,7 +51,7 @@ fn define(form: &mut Form, old: v1::SetStackRequest) -> Work {
         form.input("script", "Provisioning script").initial(old.script.as_deref().unwrap_or_default());
     let script = Some(field.hint(EXAMPLE).lines(12).verbatim());
     form.option("--script", "provision.sh");
-    let no_pull = form.switch("no_pull", "Use the cluster's copy of the base image", "--no-pull");
+    let no_pull = form.switch("--no-pull", "Use the cluster's copy of the base image");
 
     let context = form.context();
     let request = v1::SetStackRequest { base, script, ..old };
@@ -88,7 +88,7 @@ async fn save_and_build(
 fn remove(form: &mut Form) -> Declared {
     let stack = named(form, "Remove", "image stack rm");
     let message = format!("Removed the stack {}.", stack.name);
-    let force = form.consent("force", "Remove it although it is in use", "--force");
+    let force = form.consent("--force", "Remove it although it is in use");
     Ok(announce(rpc::stacks::REMOVE, v1::RemoveStackRequest { stack: Some(stack), force }, message))
 }
 

@@ -93,7 +93,7 @@ fn set_app_secret(form: &mut Form) -> Declared {
 
 fn set_secret(form: &mut Form) -> Declared {
     let (name, value) = secret_fields(form);
-    let deploy = form.switch("deploy", "Deploy the apps that use it", "--deploy");
+    let deploy = form.switch("--deploy", "Deploy the apps that use it");
     form.flag("--detach", deploy);
     let roll = Some(v1::RollRequest { deploy, force: form.supersede(), ..Default::default() });
 

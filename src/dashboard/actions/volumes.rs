@@ -51,11 +51,7 @@ fn restore(form: &mut Form) -> Declared {
         volume: form.subject("Restore", "volume", "backups restore"),
         backup_id: form.parameter("id"),
         to: form.input("to", "Replace another volume instead").hint("APP/NAME").option("--to"),
-        ignore_space: form.consent(
-            "ignore_space",
-            "Try although the data seems not to fit",
-            "--ignore-space",
-        ),
+        ignore_space: form.consent("--ignore-space", "Try although the data seems not to fit"),
         ..Default::default()
     };
     form.option("--id", &request.backup_id);
@@ -77,7 +73,7 @@ fn undelete(form: &mut Form) -> Declared {
     let request = v1::UndeleteVolumeRequest {
         volume,
         id: optional_number("the ID", &id)?,
-        replace: form.consent("replace", "Move the newer volume of this name to the trash", "--replace"),
+        replace: form.consent("--replace", "Move the newer volume of this name to the trash"),
         ..Default::default()
     };
     Ok(change(rpc::volume_lifecycle::UNDELETE, request, message))
