@@ -37,6 +37,8 @@ VARYING = re.compile(
     | \b\d+(\.\d+){2,3}                                               # versions and addresses
     | (?<=postgres\ )\d+\.\d+                                         # this machine's Postgres
     | (?<=--id\ )\d+\b                                                # a trash id in a command
+    | (?<=session\ )\d+ | (?<=kill\ main\ )\d+                        # a session of Postgres
+    | (?<=new\ error\ )\d+                                            # the count of a repeating line
     | /\d+(?=\ \d+\ M?B/)                                             # the machine's cores
     | \b(\d+(\.\d+)?\ ?(?![0-9a-f]{6})                                # a number, unless an id follows,
         (ms|min|[smhd]|[kMGT]?B|%)(?![a-z])\ ?)+                      # with a unit of time, size or share

@@ -187,3 +187,31 @@ lose_machine() {
         await '^ready' cat ~/restore.log && cat ~/restore.log
     }
 }
+
+# The app `shop` on the database `main`, after a second release whose migration has dropped a column.
+shop_after_migration() {
+    postgres_image postgres:15 && nodectl db add postgres main --image postgres:15 &&
+        nodectl db connect main -c 'CREATE TABLE orders AS SELECT 1 AS id' && await restorable nodectl db show main &&
+        shop 'databases = ["main"]' && shop 'databases = ["main"]' 'deploy.release_command = "bin/migrate"' &&
+        nodectl db connect main -c 'ALTER TABLE orders DROP id'
+}
+
+# One session locks the table `orders`, and another waits. The page calls the first one 4711.
+lock_orders() {
+    nodectl db connect main -c BEGIN -c 'LOCK orders' -c 'SELECT pg_sleep(600)' &>~/holder.log &
+    await pg_sleep nodectl db show main || return
+    nodectl db connect main -c 'ALTER TABLE orders ADD note text' &>~/waiter.log &
+    await 'db kill' nodectl why shop || return
+
+    HOLDER=$(nodectl why shop | sed -n 's/.*db kill main \([0-9]*\).*/\1/p')
+    # shellcheck disable=SC2317 # The page calls it.
+    nodectl() { command nodectl "${@/#4711/$HOLDER}"; }
+}
+
+# A new app `shop`, whose worker's tasks succeed for a while, and fail since its second release.
+shop_with_failing_worker() {
+    # shellcheck disable=SC2016 # The worker's shell expands it.
+    local worker=('[process.worker]' 'init = true' 'command = "while :; do echo $RESULT; sleep 0.2; done"')
+    nodectl app rm shop --yes && shop 'env.RESULT = "task send_mail succeeded"' "${worker[@]}" && sleep 15 &&
+        shop 'env.RESULT = "ERROR task send_mail raised SMTPAuthenticationError"' "${worker[@]}"
+}

@@ -14,10 +14,10 @@ use std::path::Path;
 const SCRIPT_BYTES_MAX: u64 = 256 << 10;
 /// The words of the start command that are tried as names of scripts.
 const WORDS_MAX: usize = 32;
-/// Words that come before the name of a program.
-const PREFIXES: [&str; 16] = [
-    "sh", "bash", "exec", "env", "nohup", "nice", "setsid", "then", "else", "do", "bundle", "poetry", "uv",
-    "run", "gosu", "su-exec",
+/// Words that come before the name of a program or a script. The server's own children may have the same interpreter.
+const PREFIXES: [&str; 22] = [
+    "node", "python", "python3", "ruby", "php", "java", "sh", "bash", "exec", "env", "nohup", "nice",
+    "setsid", "then", "else", "do", "bundle", "poetry", "uv", "run", "gosu", "su-exec",
 ];
 /// A flag in /proc/PID/stat: the process has forked, and has not run another program since.
 const PF_FORKNOEXEC: u64 = 0x40;
@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn only_a_command_before_a_single_ampersand_is_in_the_background() {
-        let cases: [(&str, &[&str]); 7] = [
+        let cases: [(&str, &[&str]); 8] = [
+            ("node worker.js & python -m rq worker & exec node web.js", &["worker.js", "rq"]),
             ("celery -A shop worker & exec gunicorn shop.wsgi", &["celery"]),
             ("migrate && C_FORCE_ROOT=1 nohup /venv/bin/celery worker >log 2>&1 &\nexec web", &["celery"]),
             (

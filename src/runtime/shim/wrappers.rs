@@ -256,7 +256,7 @@ impl Process {
             return !programs.is_empty() && SHELLS.contains(&self.program());
         }
         // An interpreter comes first, and a title may be longer, as in `[celeryd:`.
-        let mut words = self.arguments.iter().take(3);
+        let mut words = self.arguments.iter().take(4);
         words.any(|word| programs.iter().any(|program| word.contains(program.as_str())))
     }
 
