@@ -164,6 +164,13 @@ pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
     }
 
     out.table(&table)?;
+    let warnings: std::collections::BTreeSet<&String> =
+        apps.iter().flat_map(|status| &status.warnings).collect();
+    if let Some(first) = warnings.first() {
+        let more = if warnings.len() > 1 { "; other apps have this warning too" } else { "" };
+        out.note(format!("warning: {}{more}", crate::output::plain(first)));
+    }
+
     let troubled =
         apps.iter().filter(|status| !status.reasons().is_empty()).min_by_key(|it| it.verdict().health);
     if let Some(app) = troubled.and_then(|status| status.app.as_ref()) {

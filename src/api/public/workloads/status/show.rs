@@ -52,7 +52,7 @@ pub(crate) fn app_status(
         internal: release.filter(|_| !state.is_trial()).and_then(|release| internal(app, &release.spec)),
         urls: release.map(|release| ingress.urls(&app.key, &release.spec)).unwrap_or_default(),
         processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
-        warnings: Vec::new(),
+        warnings: Vec::from_iter(state.same_machine_warning(&app.key)),
         project: state.membership_of(app).map(v1::ProjectSpec::from),
         has_hidden_project_apps: has_hidden_project_apps(state, app),
         problems,

@@ -70,7 +70,6 @@ impl Query {
                 &view.state,
                 &app.key,
             ));
-            status.warnings.extend(view.state.same_machine_warning(&app.key));
             status.warnings.extend(view.state.explain_stacks(app));
             status.warnings.extend(nodectl_scheduler::split::warning(&view.state, &app.key));
             let subject = nodectl_scheduler::explain::Subject::App(app.key.clone());
