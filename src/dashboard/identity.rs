@@ -15,7 +15,7 @@ pub(super) struct Identity {
 #[derive(Clone, Copy)]
 pub(super) enum Right {
     Viewer,
-    /// Of at least one app.
+    /// Of the action's app, or else of any.
     AppDeployer,
     /// Of the whole tenant, as is [`Right::Owner`].
     Deployer,
@@ -24,10 +24,15 @@ pub(super) enum Right {
 }
 
 impl Identity {
-    pub fn may(&self, right: Right) -> bool {
+    /// `app` is the subject of the action, if it has one.
+    pub fn may(&self, right: Right, app: Option<&str>) -> bool {
         match right {
             Right::Viewer => true,
-            Right::AppDeployer => self.has(TenantRole::Deployer),
+            Right::AppDeployer => {
+                let mut deploying = self.own_grants().filter(|grant| grant.role() >= TenantRole::Deployer);
+                self.deploys_in_whole_tenant()
+                    || deploying.any(|it| app.is_none() || it.app.as_deref() == app)
+            }
             Right::Deployer => self.deploys_in_whole_tenant(),
             Right::Owner => self.has_in_whole_tenant(TenantRole::Owner),
             Right::Administrator => self.is_administrator,
@@ -88,4 +93,24 @@ pub(super) fn describe<'a>(grants: impl IntoIterator<Item = &'a v1::Grant>) -> S
     };
     let all: Vec<String> = grants.into_iter().map(describe_one).collect();
     if all.is_empty() { "administrator".to_owned() } else { all.join(", ") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_viewer_who_deploys_staging_is_offered_only_its_actions() {
+        let grant = |role: TenantRole, app: Option<&str>| v1::Grant {
+            tenant: "billing".into(),
+            role: role.into(),
+            app: app.map(str::to_owned),
+        };
+        let grants = vec![grant(TenantRole::Viewer, None), grant(TenantRole::Deployer, Some("staging"))];
+        let identity = Identity { tenant: "billing".into(), grants, ..Identity::default() };
+
+        let apps = [Some("staging"), Some("shop"), None];
+        assert_eq!(apps.map(|app| identity.may(Right::AppDeployer, app)), [true, false, true]);
+        assert!(!identity.may(Right::Deployer, Some("staging")));
+    }
 }

@@ -1,7 +1,7 @@
 //! Creates, attaches, copies, upgrades and removes managed databases.
 
 use super::{Action, Declared, Form, Outcome, call, operate, optional_number};
-use crate::identity::Right::Deployer;
+use crate::identity::Right::{AppDeployer, Deployer};
 use crate::widgets::{self, local_time};
 use crate::{log_search, states};
 use maud::html;
@@ -13,11 +13,11 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("db-create", Deployer, create).without_dry_run(),
     Action::reading("db-attach", Deployer, |form| Box::pin(attach(form))),
     Action::new("db-detach", Deployer, detach).destructive(),
-    Action::new("db-backup", Deployer, back_up).without_dry_run(),
+    Action::new("db-backup", AppDeployer, back_up).without_dry_run(),
     Action::new("db-fork", Deployer, fork).without_dry_run(),
-    Action::reading("db-restore", Deployer, |form| Box::pin(restore(form))),
-    Action::new("db-upgrade", Deployer, upgrade).destructive(),
-    Action::new("db-password", Deployer, change_password),
+    Action::reading("db-restore", AppDeployer, |form| Box::pin(restore(form))),
+    Action::new("db-upgrade", AppDeployer, upgrade).destructive(),
+    Action::new("db-password", AppDeployer, change_password),
     Action::new("db-remove", Deployer, remove).destructive(),
 ];
 

@@ -170,8 +170,12 @@ pub fn names() -> Vec<&'static str> {
     TABLES.into_iter().flatten().map(|action| action.name).collect()
 }
 
-pub(super) fn is_offered(name: &str, context: &Context) -> bool {
-    find(name).is_ok_and(|action| context.identity().may(action.right))
+/// Only the server knows whether a grant covers a database, so the buttons of one are offered to every deployer.
+pub(super) fn is_offered(name: &str, parameters: &[(&str, &str)], context: &Context) -> bool {
+    let target = parameters.iter().find(|(key, _)| ["app", "target"].contains(key));
+    let app = target.and_then(|(_, target)| target.split('/').next());
+    let app = app.filter(|app| !app.is_empty() && !context.is_database(app));
+    find(name).is_ok_and(|action| context.identity().may(action.right, app))
 }
 
 fn find(name: &str) -> Result<&'static Action, Status> {

@@ -196,7 +196,7 @@ impl Context {
     /// Opens the dialog of an action. Empty for a viewer without its right.
     pub fn button(&self, label: &str, action: &str, parameters: &[(&str, &str)]) -> Markup {
         let url = widgets::url(&format!("do/{action}"), parameters);
-        html! { @if super::actions::is_offered(action, self) {
+        html! { @if super::actions::is_offered(action, parameters, self) {
             button type="button" id=(url) data-dialog=(url) { (label) }
         } }
     }

@@ -19,6 +19,7 @@ use nodectl_model::database::users::User;
 use nodectl_model::database::{Credential, Database, Engine, VOLUME};
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::tenant::rights;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,6 +67,7 @@ impl Api {
             let usage = primary.and_then(|report| report.usage.as_ref());
             v1::DatabaseStatus {
                 name: key.to_string(),
+                may_change: auth::has_role(&key.tenant, Some(&key.app), rights::Role::Deployer),
                 engine: engine.to_string(),
                 version,
                 image: release.map(|release| release.image_name.clone()).unwrap_or_default(),

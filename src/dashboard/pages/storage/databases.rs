@@ -65,7 +65,7 @@ pub(in crate::pages) async fn render(context: &Context, name: &str) -> Page {
         code { (status.host) ":" (status.port) }
     };
     let (path, named) = (format!("apps/{name}"), [("name", name)]);
-    let may_change = status.state != "removing";
+    let may_change = status.may_change && status.state != "removing";
     let is_serving = matches!(status.state.as_str(), "ready" | "degraded" | "updating");
     let actions = html! {
         a href=(widgets::url(&path, &[])) { "Instances" }
@@ -170,13 +170,13 @@ fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
     let volume = format!("{}/data.1", status.name);
     let actions = html! {
         @if is_postgres {
-            @if backups.latest_restore_ms > 0 {
+            @if backups.latest_restore_ms > 0 && status.may_change {
                 @if backups.enabled { (context.button("Back up", "db-backup", &[("name", status.name.as_str())])) }
                 (context.button("Restore", "db-restore", &[("name", status.name.as_str())]))
             }
         } @else {
             @if backups.last_backup_ms > 0 { a href={ "/ui/volumes/" (volume) } { "Restore a backup" } }
-            @if backups.enabled { (context.button("Back up", "backup-run", &[("volume", volume.as_str())])) }
+            @if backups.enabled && status.may_change { (context.button("Back up", "backup-run", &[("volume", volume.as_str())])) }
         }
     };
 
