@@ -457,3 +457,24 @@ async fn edit_of_a_stated_default_limit_survives_an_upgrade() {
     world.deployed(manifest).await;
     assert_eq!(reserved_mb(&world), 512);
 }
+
+#[tokio::test]
+async fn longer_grace_applies_with_the_first_changed_manifest_after_an_upgrade() {
+    const WORKER: &str = "app = 'shop'\n[process.worker]\n";
+    let world = World::new().await;
+    let grace = || spec(&world, "shop").processes.values().map(|it| it.stop.grace.as_secs()).sum::<u64>();
+    world.store.change(|state| state.feature_level = 7);
+    world.deployed(WORKER).await;
+    world.store.change(|state| state.feature_level = 8);
+
+    assert!(world.deploy(WORKER).await.unwrap().reused);
+    world.settle();
+    set(&world, "env.OTHER=1").await;
+    assert_eq!(grace(), 10);
+
+    world.deployed(&format!("{WORKER}env.MODE = 'new'")).await;
+    assert_eq!(grace(), 30);
+    set(&world, "process.worker.stop.grace=10s").await;
+    world.deployed(WORKER).await;
+    assert_eq!(grace(), 10);
+}

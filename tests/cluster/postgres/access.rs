@@ -151,3 +151,36 @@ fn status_counts_connections_and_an_alert_comes_before_their_limit() {
         });
     });
 }
+
+#[test]
+fn why_names_a_blocking_session_without_its_values_and_kill_ends_it() {
+    on_own_network(|| {
+        let Some(image) = postgres_image::archive() else { return };
+        let node = Node::start();
+        create(&node, &image);
+        deploy_shop(&node);
+        from_shop(&node, "$DATABASE_URL", "CREATE TABLE locked (card int)").unwrap();
+        let start = |sql: &str| {
+            let script = format!("trap '' HUP; psql \"$DATABASE_URL\" -c '{sql}' >/dev/null 2>&1 &");
+            node.ok(&["exec", "shop", "--", "sh", "-c", &script]);
+        };
+        start("LOCK locked; SELECT pg_sleep(600)");
+        wait_for_sessions(&node, 1);
+        start("INSERT INTO locked VALUES (424242)");
+
+        wait_for_output(&node, &["why", "shop"], "`INSERT INTO locked VALUES (?)` has waited");
+        let pid =
+            superuser(&node, "main", &["SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"]);
+        assert!(node.ok(&["why", "shop"]).contains(&format!("db kill main {pid}`")));
+        assert!(!node.ok(&["db", "show", "main", "-o", "json"]).contains("VALUES (424242"));
+
+        let own = superuser(
+            &node,
+            "main",
+            &["SELECT min(pid) FROM pg_stat_activity WHERE application_name = 'nodectl'"],
+        );
+        assert!(refusal(&node, &["db", "kill", "main", &own]).contains("no client of main has the session"));
+        node.ok(&["db", "kill", "main", &pid]);
+        wait_for_output(&node, &["db", "connect", "main", "-c", "TABLE locked"], "424242");
+    });
+}

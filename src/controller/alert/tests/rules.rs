@@ -359,3 +359,26 @@ fn five_thousand_apps_write_nothing_while_healthy_and_one_alert_in_an_outage() {
     println!("one step with 5,000 covered alerts: {:?}; {writes} log entries", started.elapsed() / 5);
     assert_eq!(cluster.writes, writes);
 }
+
+#[test]
+fn worker_errors_fire_until_a_search_finds_none_also_under_a_new_leader() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "");
+    let errors = crate::history::log_errors::LogErrors {
+        process: "worker".into(),
+        text: "QuotaError".into(),
+        count: 9,
+        first_ms: 0,
+        last_ms: 1,
+        is_count_partial: false,
+    };
+    cluster.usage.findings().lock().workers.insert(key("shop"), vec![errors]);
+    assert_eq!(cluster.run(MINUTE), ["ops firing worker-errors shop"]);
+
+    cluster.usage = Default::default();
+    cluster.led_for = std::time::Duration::ZERO;
+    assert_eq!(cluster.run(MINUTE), NOTHING);
+
+    cluster.usage.findings().lock().workers.insert(key("shop"), Vec::new());
+    assert_eq!(cluster.run(MINUTE), ["ops resolved worker-errors shop"]);
+}

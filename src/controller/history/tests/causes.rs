@@ -343,3 +343,59 @@ fn acts_of_a_user_keep_their_times_and_an_old_one_comes_last() {
     let seconds: Vec<u64> = incident.coincided.iter().map(|mark| (mark.at_ms - START_MS) / 1000).collect();
     assert_eq!(seconds, [599, 601, 100]);
 }
+
+#[test]
+fn alert_of_an_earlier_incident_is_neither_an_incident_nor_a_cause() {
+    let old_alert = entry(10, "alert", "shop", "error-ratio is firing (critical): 9% of requests fail");
+    let mut calm = Server::new();
+    calm.run(600, traffic(1, 0, FAST));
+    let change = entry(400, "restarted", "shop", "restart");
+    assert_eq!(incidents_with(&calm, &marks::of_app(&[old_alert, change])), []);
+
+    let old_alert = entry(10, "alert", "shop", "backup-late is firing (warning): no backup");
+    let change = entry(598, "restarted", "shop", "restart");
+    let incidents = incidents_with(&failing_after(1), &marks::of_app(&[old_alert, change]));
+    let kinds =
+        |incident: &v1::Incident| incident.coincided.iter().map(|it| it.kind.clone()).collect::<Vec<_>>();
+    assert_eq!(incidents.iter().map(kinds).collect::<Vec<_>>(), [vec![], vec!["restart"]]);
+}
+
+#[test]
+fn output_of_an_earlier_failed_deployment_stays_with_it() {
+    let message =
+        format!("deployment of v2 failed: it exited{}KeyError", nodectl_model::reason::LOG_SEPARATOR);
+    let marks = marks::of_app(&[entry(540, "deployment-ended", "shop", &message)]);
+    let incidents = incidents_with(&failing_after(1), &marks);
+    let quoted: Vec<_> = incidents.iter().map(|incident| incident.last_lines.clone()).collect();
+    assert_eq!(quoted, [vec!["KeyError"], vec![]]);
+}
+
+#[test]
+fn lock_is_an_incident_once_it_lasts_and_a_slow_statement_explains_only_slowness() {
+    use nodectl_model::database::activity::{Activity, Blocker, Statement};
+    let sampled = |requests: v1::TrafficSample, waited_ms: u64| {
+        let mut server = Server::new();
+        server.run(60, traffic(1, 0, FAST));
+        server.run(14, requests);
+        let first_waiting = Statement { duration_ms: waited_ms, ..Statement::default() };
+        let activity = Activity {
+            blockers: Vec::from_iter(
+                (waited_ms > 0).then(|| Blocker { first_waiting, ..Blocker::default() }),
+            ),
+            statements: vec![Statement { duration_ms: 3000, ..Statement::default() }],
+            ..Activity::default()
+        };
+        server.store.record_activity(
+            Subject::of(server.world.state.app(&key("shop")).unwrap()),
+            &activity,
+            None,
+        );
+        server.run(16, traffic(1, 0, FAST));
+        server.incidents(Resolution::Fine)
+    };
+
+    assert_eq!(sampled(traffic(1, 0, FAST), 2000), [""; 0]);
+    assert_eq!(sampled(traffic(1, 0, FAST), 12_000), ["60-90 blocked: "]);
+    assert_eq!(sampled(traffic(1, 0, SLOW), 0), ["60-75 slow: slow-statement"]);
+    assert_eq!(sampled(traffic(1, 1, FAST), 2000), ["60-75 failing: lock"]);
+}
