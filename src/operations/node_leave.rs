@@ -28,6 +28,9 @@ const DEREGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 const IMAGES_TIMEOUT: Duration = Duration::from_hours(2);
 
+/// Half of the step's time, which leaves the rest to the images.
+const BACKUPS_WAIT: Duration = Duration::from_secs(3600);
+
 pub(crate) const STEPS: &[Declaration] = &[
     (Step::Drain, Undo::Steps(&[Step::EndDrain]), LONG_TIMEOUT),
     (Step::MoveImages, Undo::Nothing, IMAGES_TIMEOUT),
@@ -84,6 +87,14 @@ pub(crate) fn next(attempt: &mut Attempt, plan: NodeLeave, step: Step) -> Result
     let Some(node) = attempt.state.nodes.get(&plan.node).cloned() else { return Ok(Progress::Done) };
     let action = match step {
         Step::Drain => return drain(attempt, &plan, &node),
+        Step::MoveImages
+            if attempt.elapsed() < BACKUPS_WAIT && attempt.state.awaits_backups_away_from(node.id) =>
+        {
+            return waiting(format!(
+                "the data whose backups are on {} is being backed up elsewhere",
+                node.name
+            ));
+        }
         Step::MoveImages => return await_images(attempt, &node),
         Step::AwaitClients => {
             check_volumes(&attempt.state, &NodeLeave { databases: Vec::new(), ..plan.clone() }, &[])?;
@@ -116,6 +127,18 @@ fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -
     if let Some(deleted) = state.irreplaceable_trash_on(plan.node).first().filter(|_| !plan.strands_volumes) {
         let obstacle = irreplaceable(&plan.name, deleted);
         return Err(Error::Conflict(format!("not removed: {obstacle}; --force strands it")));
+    }
+
+    let mut backed_up = state.volumes_backed_up_only_on(plan.node).into_iter();
+    if let Some(VolumeRecord { key, .. }) =
+        backed_up.find(|it| state.is_volume_lost(it) && !plan.strands_volumes)
+    {
+        return Err(Error::Conflict(format!(
+            "not removed: volume {key} is unavailable on its own node, and {} has its only backups: run `{} backups \
+             restore {key}` first; --force discards them",
+            plan.name,
+            program(&key.app)
+        )));
     }
 
     let mut staying = state.volumes_on(plan.node).filter(|volume| {

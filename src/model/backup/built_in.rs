@@ -108,8 +108,7 @@ impl ClusterState {
         let mut changes = Vec::new();
         for node in nodes.filter(|node| node.status == NodeStatus::Up) {
             let Some(holder) = self.better_holder(node, &holders) else { continue };
-            let is_new = self.setting(&format!("{NODES}{holder}")).is_none()
-                && !holders.values().any(|other| *other == holder);
+            let is_new = !self.holds_backups(holder) && !holders.values().any(|other| *other == holder);
             changes.extend(is_new.then(|| SettingChange::set(format!("{NODES}{holder}"), "0")));
             changes.push(SettingChange::set(format!("{HOLDERS}{}", node.id), holder.to_string()));
             holders.insert(node.id, holder);
@@ -144,6 +143,51 @@ impl ClusterState {
         subject.is_some_and(|it| {
             it.volume().and_then(|key| self.volumes.get(key)).is_some_and(|it| it.node == node)
         })
+    }
+
+    /// The volumes whose good backups are all on `holder`.
+    pub fn volumes_backed_up_only_on(&self, holder: NodeId) -> Vec<&VolumeRecord> {
+        let Some(store) = self.backup_store().filter(|_| self.holds_backups(holder)) else {
+            return Vec::new();
+        };
+        let is_only_there = |record: &&VolumeRecord| {
+            let repository = self.repository(&store, &Subject::Volume(record.key.clone()));
+            let backups = self.catalogue(&repository);
+            let stores: BTreeSet<&String> = backups
+                .iter()
+                .filter(|backup| backup.is_good())
+                .map(|backup| if backup.store.is_empty() { &repository.store_id } else { &backup.store })
+                .collect();
+            stores.len() == 1 && stores.contains(&store_id(holder))
+        };
+        self.volumes.values().map(|record| &**record).filter(is_only_there).collect()
+    }
+
+    /// Whether data whose backups a leaving `holder` has is about to get its first one elsewhere.
+    pub fn awaits_backups_away_from(&self, holder: NodeId) -> bool {
+        let Some(store) = self.backup_store().filter(|it| it.is_on && self.holds_backups(holder)) else {
+            return false;
+        };
+        let is_volume_next = |record: &VolumeRecord| {
+            let repository = self.repository(&store, &Subject::Volume(record.key.clone()));
+            record.node != holder
+                && self.nodes.get(&record.node).is_some_and(|node| node.status == NodeStatus::Up)
+                && self.wants_backups(&record.key)
+                && repository.backup_failure.is_none()
+        };
+        let is_database_next = |database: &Database| {
+            self.primary_volume(database).is_some_and(|primary| primary.node != holder)
+                && self.database_archive(database).is_some_and(|it| {
+                    let is_failing = it.wal_failure.is_some() || it.base_failure.is_some();
+                    !is_failing && (it.base.is_none() || holder_in(&it.path) == Some(holder))
+                })
+        };
+        self.volumes_backed_up_only_on(holder).into_iter().any(is_volume_next)
+            || self.databases.values().any(|database| is_database_next(database))
+    }
+
+    pub fn holds_backups(&self, node: NodeId) -> bool {
+        self.setting(&format!("{NODES}{node}")).is_some()
     }
 
     /// For `status`: says that the data of the app, or of its databases, has its only backups on the same machine.

@@ -176,7 +176,9 @@ impl Api {
         if let Some(archiver) = self.archiver().filter(|_| has_hole) {
             Box::pin(archiver.report_holes(key)).await.map_err(store_fault)?;
         }
-        Ok(Archives { surveys, problem: flushed.and_then(Result::err) })
+        let down = state.backup_holders().find(|it| access.store.is_built_in() && it.down_since.is_some());
+        let down = down.map(|node| format!("node {} is down, and may have more backups", node.name));
+        Ok(Archives { surveys, problem: flushed.and_then(Result::err).or(down) })
     }
 
     /// Puts the name's archives in earlier buckets and directories before `surveys`. Such a store may be gone by now.

@@ -268,6 +268,9 @@ impl Change {
         let removed = changed.iter().filter(|id| !self.after.nodes.contains_key(*id));
         for node in removed.filter_map(|id| self.before.nodes.get(id)) {
             effects.push(format!("Node {} is removed from the cluster.", node.name));
+            if self.before.holds_backups(node.id) {
+                effects.push("The backups that the built-in store keeps on it are lost.".to_owned());
+            }
             let volumes = self.before.volumes_on(node.id);
             effects.extend(
                 volumes.map(|record| format!("The data of volume {} stays on its disk.", record.key)),

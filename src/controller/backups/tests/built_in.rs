@@ -109,6 +109,19 @@ fn holder_that_is_down_is_replaced_only_after_an_hour() {
 }
 
 #[test]
+fn leaving_holder_is_needed_until_the_next_has_a_backup() {
+    let mut cluster = Cluster::with_built_in_store();
+    let holder = cluster.holder();
+    cluster.edit_node(holder, |node| node.draining = true);
+    assert!(cluster.world.state.awaits_backups_away_from(holder));
+
+    cluster.snapshots.clear();
+    cluster.work();
+    assert!(!cluster.world.state.awaits_backups_away_from(holder));
+    assert_eq!(cluster.are_in_own_store(), [false, true]);
+}
+
+#[test]
 fn node_may_write_only_the_backups_of_its_own_volumes() {
     let cluster = Cluster::with_built_in_store();
     let may_write = |node, path| cluster.world.state.may_write_backup_file(node, path);

@@ -57,6 +57,7 @@ pub(super) fn take_over(access: &Access, owner: &str, obstacle: Option<BackupJob
     }
 
     println!("this cluster has taken over the store: no other can write to it");
+    println!("to undo: stop this node, and run `nodectl backups set --take-over` on the original cluster");
     None
 }
 
