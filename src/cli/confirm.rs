@@ -68,6 +68,12 @@ pub async fn plan<Q: Message, R: Message + Default>(
     Ok(consent)
 }
 
+/// For [`plan`]: the warnings among a reply's notes, apart from those about volumes, which cause the question.
+pub fn other_warnings(mut notes: Vec<String>) -> Vec<String> {
+    notes.retain(|note| note.starts_with("warning: ") && !note.starts_with(nodectl_proto::UNMOUNT_WARNING));
+    notes
+}
+
 /// For [`plan`], if a reply has no warnings.
 pub fn no_warnings<R>(_: R) -> Vec<String> {
     Vec::new()

@@ -7,6 +7,7 @@ use crate::public::workloads::rollout::plan::{image_difference, to_plan_differen
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::differences;
 use nodectl_model::app::{App, Deployment, Release, Stage};
+use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber};
 use nodectl_model::instance::Desired;
 use nodectl_model::project::common::differing;
@@ -255,7 +256,7 @@ impl Change {
     fn of_nodes(&self) -> Vec<String> {
         let changed = keys(differing(&self.before.nodes, &self.after.nodes));
         let nodes = changed.iter().filter_map(|id| self.after.nodes.get(id));
-        let describe = |node: &Arc<nodectl_model::cluster::node::Node>| {
+        let describe = |node: &Arc<Node>| {
             let effect = match (node.draining, node.cordoned) {
                 (true, _) => "is drained",
                 (false, true) => "gets no new instances",
@@ -271,6 +272,7 @@ impl Change {
             if self.before.holds_backups(node.id) {
                 effects.push("The backups that the built-in store keeps on it are lost.".to_owned());
             }
+            effects.extend(keys_on_disk(node));
             let volumes = self.before.volumes_on(node.id);
             effects.extend(
                 volumes.map(|record| format!("The data of volume {} stays on its disk.", record.key)),
@@ -304,6 +306,13 @@ impl Change {
         }
         effects
     }
+}
+
+/// For a server that is removed.
+pub(super) fn keys_on_disk(node: &Node) -> Option<String> {
+    node.raft_id.map(|_| {
+        format!("The disk of {} keeps the cluster's keys, until you erase it or rotate them.", node.name)
+    })
 }
 
 fn keys<'a, K: Ord + Clone + 'a, V: 'a>(entries: impl Iterator<Item = (&'a K, &'a V)>) -> BTreeSet<K> {

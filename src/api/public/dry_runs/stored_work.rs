@@ -67,7 +67,9 @@ fn of_volume_restore(state: &ClusterState, replacement: &Replacement) -> Vec<Str
         _ if replacement.is_lost => lost_data(target),
         _ => format!("The present data of volume {target} goes to the trash."),
     });
-    let users = state.users_of(target).into_iter().map(|instance| instance.app.clone()).collect();
+    let mut users: BTreeSet<AppKey> = state.sharers_of(target).iter().map(|app| app.key.clone()).collect();
+    users.insert(target.app.clone());
+    users.retain(|key| state.app(key).is_some_and(|app| !app.stopped));
     effects
         .extend(visible(users).map(|apps| format!("Restarts the instances of {apps} that mount {target}.")));
     effects
@@ -165,6 +167,8 @@ fn of_leave(state: &ClusterState, plan: &NodeLeave) -> Vec<String> {
         apps_on(state, plan.node)
             .map(|apps| format!("Its instances of {apps} stop, and start on other nodes if they can.")),
     );
+
+    effects.extend(state.nodes.get(&plan.node).and_then(|node| super::effects::keys_on_disk(node)));
 
     for group in state.nodes.get(&plan.node).into_iter().flat_map(|node| groups_on(state, node)) {
         let fate = match group.obstacle() {

@@ -16,6 +16,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::ids::AppKey;
 use nodectl_model::operation::{Operation, Plan};
 use nodectl_project::compose::template;
+use nodectl_proto::raw::PLAN_KEY;
 use nodectl_proto::v1;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -54,9 +55,15 @@ impl v1::projects_server::Projects for PushGate {
         &self,
         request: Request<v1::DeployProjectRequest>,
     ) -> Result<Response<Self::DeployStream>, Status> {
+        let is_confirmed = request.metadata().contains_key(PLAN_KEY);
         let message = request.into_inner();
         let prepared = self.prepare(&message).await?;
-        let slot = run::Slot::take(&prepared.key)?;
+        // The plan would no longer hold after the wait for it.
+        if let Some(earlier) = prepared.running_deploy().filter(|_| is_confirmed && !message.force) {
+            return Err(Fault::from(earlier.refusal()).into());
+        }
+
+        let slot = run::Slot::take(&prepared.key, run::Purpose::Deploy)?;
         let push = self.push_as_caller(&prepared.key)?;
 
         // A slow reader holds up the deploy's output, as in a push.
@@ -85,7 +92,7 @@ impl PushGate {
         let message =
             v1::DeployProjectRequest { project: project.app.to_string(), yes: true, ..Default::default() };
         let prepared = self.prepare(&message).await?;
-        let _slot = run::Slot::take(&prepared.key)?;
+        let _slot = run::Slot::take(&prepared.key, run::Purpose::Deploy)?;
         let push = self.push_as_caller(&prepared.key)?;
         let (output, _) = mpsc::channel(1);
         self.api.deploy_project(prepared, push, &message, &output).await
@@ -96,7 +103,7 @@ impl PushGate {
         let message = v1::DeployProjectRequest { dry_run: false, json: false, ..message.clone() };
         let Prepared { key, mut request, .. } = self.prepare(&message).await?;
         request.is_dry_run = true;
-        let _slot = run::Slot::take(&key)?;
+        let _slot = run::Slot::take(&key, run::Purpose::DryRun)?;
         run::dry_run(self.push_as_caller(&key)?, &run::arguments(&message), &to_json(&request)?).await
     }
 

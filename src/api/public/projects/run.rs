@@ -7,7 +7,6 @@ use futures_util::{StreamExt, TryStreamExt};
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
 use prost::Message;
-use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
@@ -25,38 +24,55 @@ const TIMEOUT: Duration = Duration::from_hours(2);
 /// Each is a process that outlives its request.
 const PER_TENANT_MAX: usize = 8;
 
-static RUNNING: Mutex<BTreeSet<AppKey>> = Mutex::new(BTreeSet::new());
+static RUNNING: Mutex<Vec<(AppKey, Purpose)>> = Mutex::new(Vec::new());
 
 pub type Output = mpsc::Sender<Result<v1::DeployProjectOutput, Status>>;
 
-/// The right to deploy a project on this server.
-pub struct Slot(AppKey);
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    Deploy,
+    /// It keeps nobody from deploying the project.
+    DryRun,
+}
+
+/// The right to run the CLI for a project on this server.
+pub struct Slot((AppKey, Purpose));
 
 impl Slot {
-    pub fn take(project: &AppKey) -> Result<Self, Fault> {
+    pub fn take(project: &AppKey, purpose: Purpose) -> Result<Self, Fault> {
         let mut running = running();
-        if running.iter().filter(|other| other.tenant == project.tenant).count() >= PER_TENANT_MAX {
+        let is_alike = |(other, its_purpose): &&(AppKey, Purpose)| {
+            other.tenant == project.tenant && *its_purpose == purpose
+        };
+        if running.iter().filter(is_alike).count() >= PER_TENANT_MAX {
+            let activity = if purpose == Purpose::Deploy { "deployed" } else { "planned" };
             return Err(Fault::Conflict(format!(
-                "{PER_TENANT_MAX} projects are being deployed: try again later"
+                "{PER_TENANT_MAX} projects are being {activity}: try again later"
             )));
         }
-        if !running.insert(project.clone()) {
+
+        let entry = (project.clone(), purpose);
+        if purpose == Purpose::Deploy && running.contains(&entry) {
             let name = &project.app;
             return Err(Fault::Conflict(format!(
                 "project {name} is being deployed: see `nodectl project show {name}`"
             )));
         }
-        Ok(Self(project.clone()))
+        running.push(entry.clone());
+        Ok(Self(entry))
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        running().remove(&self.0);
+        let mut running = running();
+        if let Some(position) = running.iter().position(|entry| *entry == self.0) {
+            running.swap_remove(position);
+        }
     }
 }
 
-fn running() -> MutexGuard<'static, BTreeSet<AppKey>> {
+fn running() -> MutexGuard<'static, Vec<(AppKey, Purpose)>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -135,9 +135,10 @@ async fn change(
         if !warnings.is_empty() {
             confirm::warn(&warnings);
             message.options = Some(EditOptions { leave_volumes: true, ..args.options() });
-            consent =
-                confirm::plan(client, rpc::edits::SET, &message, "change it anyway?", confirm::no_warnings)
-                    .await?;
+            consent = confirm::plan(client, rpc::edits::SET, &message, "change it anyway?", |it| {
+                confirm::other_warnings(it.notes)
+            })
+            .await?;
         }
     }
 

@@ -326,9 +326,10 @@ async fn confirm_unmounts(message: &RollbackRequest, client: &Client) -> anyhow:
     }
 
     confirm::warn(&warnings);
-    let consent =
-        confirm::plan(client, rpc::apps::ROLLBACK, message, "roll back anyway?", confirm::no_warnings)
-            .await?;
+    let consent = confirm::plan(client, rpc::apps::ROLLBACK, message, "roll back anyway?", |it| {
+        confirm::other_warnings(it.notes)
+    })
+    .await?;
     Ok(consent.having_shown(warnings))
 }
 
