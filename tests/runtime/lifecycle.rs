@@ -148,6 +148,25 @@ async fn server_below_a_shell_gets_the_stop_signal_once_and_the_script_does_not_
 }
 
 #[tokio::test]
+async fn worker_in_the_background_of_a_server_finishes_before_it() {
+    if cannot_run() {
+        return;
+    }
+
+    let host = Host::new().await;
+    let script =
+        "trap 'sleep 0.2; echo finished; exit' TERM; sleep 0.2; echo up; while :; do sleep 0.05; done";
+    let command = format!("echo \"{script}\" >/tmp/work; sh /tmp/work & exec busybox httpd -f -p 8080");
+    let container = host.start(host.launch(1, &command)).await;
+    until("the trap is set", || host.log("test/web.1").contains("up")).await;
+
+    within(container.stop(None, Some(Duration::from_secs(3)))).await;
+    assert_eq!(host.log("test/web.1"), "up\nfinished\n");
+    container.remove().await.expect("removed");
+    host.close().await;
+}
+
+#[tokio::test]
 async fn stop_sends_sigterm_then_sigkill_after_the_grace_period() {
     if cannot_run() {
         return;

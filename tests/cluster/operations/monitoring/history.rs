@@ -9,6 +9,8 @@ use serde_json::Value;
 const WORK: &str = r#"#!/bin/sh
 case "$MODE$QUERY_STRING" in
     fail*) printf '\033[31mERROR: no price for item %s\n' $$ >&2; printf 'Status: 500\r\n' ;;
+    raise*) printf 'ERROR %s\nTraceback (most recent call last):\n  File a.py\nKeyError: a\nINFO other\n' $HTTP_X_REQUEST_ID >&2 ;;
+    call*) busybox wget -qO- --header "X-Request-Id: trace-77" http://api.internal/cgi-bin/work?raise >/dev/null ;;
     wait*) sleep 2 ;;
     flood*) busybox yes "INFO $(printf '%0200d' 0)" | busybox head -n 25000 >&2 ;;
     spin*) busybox timeout 4 sh -c 'while :; do :; done' ;;
@@ -252,5 +254,28 @@ fn error_in_the_middle_of_a_flood_is_quoted() {
         (0..60).for_each(|_| get("shop", "/cgi-bin/work?fail"));
         flood();
         host.wait_for("why shop --since 1h", "shop ERROR: no price for item");
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn request_is_followed_through_apps_and_a_repeating_error_is_an_incident() {
+    with_lab(|lab| {
+        let host = init(lab);
+        host.deploy("api", "");
+        host.deploy("shop", "");
+        get("shop", "/cgi-bin/work?call");
+        host.wait_for("logs --request trace-77", "| shop GET api.internal/cgi-bin/work");
+        let lines = host.ok("logs --request trace-77");
+        assert_contains(&lines, "api/web.1 | KeyError: a");
+        assert!(!lines.contains("INFO other"), "{lines}");
+        assert_contains(&host.ok("why api --since 1h"), "no incidents");
+
+        // An error is new only after a quiet time.
+        std::thread::sleep(std::time::Duration::from_secs(12));
+        for _ in 0..8 {
+            get("api", "/cgi-bin/work?raise");
+        }
+        host.wait_for("why api --since 1h", "web logged a new error");
     });
 }
