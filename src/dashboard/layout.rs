@@ -61,6 +61,9 @@ pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String
     let name = if identity.grants.is_empty() { &context.feed.name } else { &identity.name };
 
     let is_read_only = context.snapshot.has_data() && !identity.has(TenantRole::Deployer);
+    // The default tenant of a member of several changes when they lose it, and an open page must not follow.
+    let has_others = identity.grants.iter().any(|grant| grant.tenant != identity.tenant);
+    let pinned_base = (has_others && !scope.is_in_url).then(|| scope::url(&identity.tenant, ""));
     let body = html! {
         a class="skip" href="#main" { "Skip to content" }
         header class="top" {
@@ -80,7 +83,8 @@ pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String
                 @for (path, label) in pages { (link(path, label, (*path == current).then_some("page"))) }
             }
         }
-        main id="main" tabindex="-1" data-live data-base=(scope.base()) data-read-only[is_read_only] {
+        main id="main" tabindex="-1" data-live data-base=(scope.base()) data-read-only[is_read_only]
+            data-pinned-base=[pinned_base] {
             @for part in &page.parts { div class="part" data-hash=(hash(part)) { (part) } }
         }
         dialog id="dialog" aria-labelledby="dialog-title" {}

@@ -8,6 +8,7 @@ import { prepareTables } from "./sort.js";
 
 const login = document.getElementById("login");
 const main = document.querySelector("main[data-live]");
+if (main?.dataset.pinnedBase) history.replaceState(null, "", location.href.replace(/(?<=\/\/[^/]+)\/ui\/?/, main.dataset.pinnedBase));
 
 // The code leaves the address bar and the history before it is used.
 function useCode() {
