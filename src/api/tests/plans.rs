@@ -5,9 +5,11 @@ use crate::public::dry_runs::METHODS;
 use bytes::Bytes;
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::describe;
+use nodectl_model::cluster::members::{Token, TokenKind};
 use nodectl_model::command::{Action, NodeFacts};
-use nodectl_model::ids::{NodeId, NodeName};
+use nodectl_model::ids::{NodeId, NodeName, TenantName};
 use nodectl_model::instance::Desired;
+use nodectl_model::tenant::rights::{Grant, Role};
 use nodectl_proto::raw::RawClient;
 use nodectl_proto::{rpc, v1};
 use prost::Message;
@@ -95,9 +97,7 @@ async fn nothing_changes_that_the_plan_has_not_named() {
 /// Takes one step of the table, and returns the faults that it finds.
 async fn perform(world: &World, line: &str) -> Result<Vec<String>, Status> {
     let (verb, rest) = line.split_once(' ').unwrap();
-    let token = world.store.state().tokens.values().next().cloned();
-    let rest = rest.replace("$TOKEN", token.as_ref().map_or("", |token| token.id.as_str()));
-    let (method, json) = rest.split_once(' ').unwrap_or((&rest, "{}"));
+    let (method, json) = rest.split_once(' ').unwrap_or((rest, "{}"));
     match verb {
         "check" => return check(world, method, encode(method, json)).await,
         "given" => drop(call(world, method, encode(method, json)).await?),
@@ -112,20 +112,39 @@ async fn perform(world: &World, line: &str) -> Result<Vec<String>, Status> {
                 ..node_facts()
             }));
         }
-        "login" => {
-            let token = token.unwrap();
-            let name = method.to_owned();
-            world.propose(Action::Login {
-                token: token.id.clone(),
-                secret_hash: token.secret_hash,
-                operator: 7,
-                name,
-            });
-        }
+        "owner" => add_owner(world, method, json),
         _ => panic!("unknown step: {line}"),
     }
     world.advance();
     Ok(Vec::new())
+}
+
+/// Logs `name` in as an owner of `tenant`, with the token `t0ken`.
+fn add_owner(world: &World, name: &str, tenant: &str) {
+    let grant = Grant { tenant: TenantName::new(tenant).unwrap(), role: Role::Owner, app: None };
+    world.propose(Action::CreateToken(Token {
+        id: "t0ken".into(),
+        kind: TokenKind::Operator,
+        secret_hash: [1; 32],
+        created_at: world.store.state().now,
+        created_by: String::new(),
+        expires_at: None,
+        uses_left: None,
+        used: 0,
+        grant: Some(grant),
+        more_grants: Vec::new(),
+        login_lifetime: None,
+        sponsor: None,
+        owners: Vec::new(),
+        ended_sessions: Vec::new(),
+        is_personal: false,
+    }));
+    world.propose(Action::Login {
+        token: "t0ken".into(),
+        secret_hash: [1; 32],
+        operator: 7,
+        name: name.into(),
+    });
 }
 
 async fn check(world: &World, method: &str, request: Bytes) -> Result<Vec<String>, Status> {
@@ -151,19 +170,26 @@ async fn check(world: &World, method: &str, request: Bytes) -> Result<Vec<String
         faults.extend((!lines.iter().any(names_it)).then(|| format!("{kind:?} {name} is not in {lines:?}")));
     }
 
+    let is_counted = lines.iter().all(|line| !line.starts_with("Replaces the instances"));
     let ended = running(&before).difference(&running(&after)).count();
     let counts =
         lines.iter().filter_map(|line| line.strip_prefix("Stops ").or(line.strip_prefix("Replaces ")));
     let announced: usize = counts.filter_map(|rest| rest.split(' ').next()?.parse::<usize>().ok()).sum();
-    faults
-        .extend((ended != announced).then(|| format!("{ended} instances ended, but the plan is {lines:?}")));
+    faults.extend(
+        (is_counted && ended != announced)
+            .then(|| format!("{ended} instances ended, but the plan is {lines:?}")),
+    );
     Ok(faults)
 }
 
 fn changes(before: &Facts, after: &Facts) -> BTreeSet<(Kind, String)> {
     let is_change = |fact: &&(Kind, String)| match fact.0 {
         // They come and go with their app or release.
-        Kind::Setting | Kind::Rollout if !has_app_of(fact, before) || !has_app_of(fact, after) => false,
+        Kind::Setting | Kind::Rollout | Kind::Count
+            if !has_app_of(fact, before) || !has_app_of(fact, after) =>
+        {
+            false
+        }
         Kind::Rollout | Kind::Volume if !before.contains_key(*fact) => false,
         _ => before.get(*fact) != after.get(*fact),
     };
@@ -171,7 +197,7 @@ fn changes(before: &Facts, after: &Facts) -> BTreeSet<(Kind, String)> {
 }
 
 fn has_app_of((_, name): &(Kind, String), facts: &Facts) -> bool {
-    facts.contains_key(&(Kind::App, name.split(' ').next().unwrap().to_owned()))
+    facts.contains_key(&(Kind::App, name.split([' ', '/']).next().unwrap().to_owned()))
 }
 
 fn running(state: &ClusterState) -> BTreeSet<String> {

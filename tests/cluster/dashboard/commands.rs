@@ -1,29 +1,15 @@
 //! Runs the command that each dialog of `commands.txt` shows, and compares its request with that of the button.
 
 use super::recorder::{Change, Recorder};
-use super::{log_in, same_origin};
-use crate::harness::{Node, on_own_network, text};
-use crate::image;
+use super::table::{self, Workspace, rows};
+use crate::harness::{on_own_network, text};
 use crate::json_api::Curl;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-
-fn table() -> String {
-    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/dashboard/commands.txt"))
-        .unwrap()
-}
-
-/// The rest of each line that starts with `verb`.
-fn rows<'a>(table: &'a str, verb: &'a str) -> impl Iterator<Item = &'a str> {
-    table.lines().filter_map(move |line| line.strip_prefix(verb)?.strip_prefix(' '))
-}
 
 #[test]
 fn every_action_has_a_row() {
-    let table = table();
+    let table = table::read("commands.txt");
     let all = rows(&table, "compare").chain(rows(&table, "uncompared"));
     let listed = BTreeSet::from_iter(all.filter_map(|row| row.split(' ').next()));
     assert_eq!(listed, BTreeSet::from_iter(nodectl_dashboard::action_names()));
@@ -32,70 +18,41 @@ fn every_action_has_a_row() {
 #[test]
 fn each_shown_command_sends_the_request_of_its_button() {
     on_own_network(|| {
-        let table = table();
-        let node = Node::start();
-        let directory = tempfile::tempdir().unwrap();
-        let directory = directory.path();
-        node.ok(&["image", "load", image::busybox(directory, "base:1", &["sh"]).to_str().unwrap()]);
-        std::os::unix::fs::symlink(&node.binary, directory.join("nodectl")).unwrap();
-
-        let socket = node.data.join("api.sock");
+        let workspace = Workspace::start();
+        let node = workspace.ok("nodectl node ls | awk 'NR == 2 { print $1 }'");
+        let table = table::read("commands.txt").replace("$NODE", node.trim());
         for script in rows(&table, "$") {
-            let output = shell(script, directory, &format!("unix://{}", socket.display())).output().unwrap();
-            assert!(output.status.success(), "{script}: {}", text(&output.stderr));
+            workspace.ok(script);
         }
 
         let passed = rows(&table, "pass").map(str::to_owned).collect();
-        let recorder = Recorder::start(&directory.join("recorder.sock"), socket, passed);
-        let mut command = shell("exec nodectl dashboard --no-open", directory, &recorder.address);
-        let mut dashboard = Dashboard(command.stdout(Stdio::piped()).spawn().unwrap());
-        let mut output = BufReader::new(dashboard.0.stdout.take().unwrap()).lines();
-        let url = output.next().expect("a login URL").unwrap();
-        let (origin, code) = url.split_once("/ui/login#code=").unwrap();
-        let anonymous = Curl::new(origin);
-        let session = same_origin(&anonymous.header(&log_in(&anonymous, code)));
+        let socket = workspace.directory.path().join("recorder.sock");
+        let recorder = Recorder::start(&socket, workspace.socket(), passed);
+        let dashboard = workspace.dashboard(&recorder.address);
 
-        let faults = rows(&table, "compare").filter_map(|row| compare(row, &session, &recorder, directory));
-        let faults: Vec<String> = faults.collect();
+        let fault_of = |row| compare(row, &dashboard.session, &recorder, &workspace);
+        let faults: Vec<String> = rows(&table, "compare").filter_map(fault_of).collect();
         assert!(faults.is_empty(), "{}", faults.join("\n\n"));
     });
 }
 
-struct Dashboard(Child);
-
-impl Drop for Dashboard {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn shell(script: &str, directory: &Path, address: &str) -> Command {
-    let path = format!("{}:{}", directory.display(), std::env::var("PATH").unwrap());
-    let mut command = Command::new("sh");
-    command.args(["-c", script]).current_dir(directory).stdin(Stdio::null());
-    command.env("PATH", path).env("NODECTL_ADDR", address).env("HOME", directory);
-    command
-}
-
 /// The fault of a row, if it has one.
-fn compare(row: &str, session: &Curl, recorder: &Recorder, directory: &Path) -> Option<String> {
+fn compare(row: &str, session: &Curl, recorder: &Recorder, workspace: &Workspace) -> Option<String> {
     let mut cells = row.split(" | ");
     let action = cells.next().unwrap();
-    let mut form = form_urlencoded::Serializer::new(String::new());
+    let mut fields = Vec::new();
     let mut input = "";
     let mut ignored = Vec::new();
     for cell in cells {
-        if let Some(path) = cell.strip_prefix("except ") {
-            ignored.extend(path.split(' '));
+        if let Some(paths) = cell.strip_prefix("except ") {
+            ignored.extend(paths.split(' '));
         } else if let Some(text) = cell.strip_prefix("input ") {
             input = text;
         } else {
-            let (name, value) = cell.split_once('=').unwrap();
-            form.append_pair(name, &value.replace("\\n", "\n"));
+            fields.push(cell);
         }
     }
-    let form = form.finish();
+    let form = table::form(&fields);
 
     let preview = session.post(&format!("/ui/do/try/{action}"), &form).expect(200, "command").json();
     let command = command_in(preview["command"].as_str().unwrap());
@@ -104,7 +61,7 @@ fn compare(row: &str, session: &Curl, recorder: &Recorder, directory: &Path) -> 
     let of_button = recorder.take().map(|change| without(change, &ignored));
 
     let output =
-        shell(&format!("printf '{input}' | {command}"), directory, &recorder.address).output().unwrap();
+        workspace.shell(&format!("printf '{input}' | {command}"), &recorder.address).output().unwrap();
     let of_command = recorder.take().map(|change| without(change, &ignored));
     let show =
         |change: &Option<Change>| change.as_ref().map(|(method, request)| format!("{method} {request}"));

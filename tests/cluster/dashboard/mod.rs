@@ -6,6 +6,8 @@ mod day;
 mod metrics;
 mod recorder;
 mod repository;
+mod stored_plans;
+mod table;
 mod tenants;
 
 use super::harness::{text, wait_for};
