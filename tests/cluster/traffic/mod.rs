@@ -2,6 +2,7 @@
 
 mod acme;
 mod addresses;
+mod balancers;
 mod dns;
 pub(super) mod https;
 mod names;
