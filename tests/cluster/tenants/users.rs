@@ -95,6 +95,35 @@ fn an_owner_manages_users_and_tokens_within_a_tenant_and_its_quota() {
     });
 }
 
+#[test]
+fn a_user_reads_production_and_deploys_staging() {
+    with_lab(|lab| {
+        let admin = two_tenants(lab);
+        let invitation = admin.ok("tenant invite billing --role viewer --grant deployer:staging");
+        let bob = User::accept(&admin, "bob", &invitation);
+        assert_contains(&bob.ok("user whoami"), "viewer of billing, deployer of billing/staging");
+
+        for app in ["shop", "staging"] {
+            admin.ok(&format!("--tenant billing config set MODE={app}-mode -a {app} --no-deploy"));
+        }
+        assert_contains(&bob.ok("config show -a staging"), "staging-mode");
+        assert!(!bob.ok("config show -a shop").contains("shop-mode"));
+        assert_contains(&bob.fails("config set A=1 -a shop --no-deploy"), "needs the role deployer");
+
+        admin.ok("--tenant billing user set bob deployer --app shop");
+        assert_contains(&bob.ok("config show -a shop"), "shop-mode");
+        admin.ok("--tenant billing user rm bob --tenant-role");
+        assert_contains(
+            &bob.ok("user whoami"),
+            "role    deployer of billing/staging, deployer of billing/shop",
+        );
+
+        let token = admin.json("--tenant billing user token add --kind push --app shop --app staging");
+        let rotated = admin.json(&format!("user token rotate {}", text(&token, "id")));
+        assert_eq!(rotated["grants"][1], json!({"tenant": "billing", "role": "deployer", "app": "staging"}));
+    });
+}
+
 /// A cluster with the tenants `billing` and `search`.
 fn two_tenants(lab: &Lab) -> Host<'_> {
     let admin = lab.init("");
