@@ -55,8 +55,13 @@ impl AppSpec {
             }
         }
 
-        let is_new =
-            |route: &&RouteSpec| find_same(before, route).or(find_same(&self.routes, route)).is_none();
+        // A restriction must reach this release too, because its default hosts follow its routes.
+        let closes =
+            |route: &RouteSpec| route.options.restricts_access() || route.options.maintenance.is_some();
+        let is_new = |route: &&RouteSpec| {
+            find_same(&self.routes, route).is_none()
+                && find_same(before, route).is_none_or(|old| old != *route && closes(route))
+        };
         routes.extend(after.iter().filter(is_new).filter(|route| serves(route)).cloned());
         routes
     }
@@ -128,5 +133,14 @@ mod tests {
             "route = [{host = 'a.test', allow = ['10.0.0.0/8']}, {host = 'old.test'}, {host = 'c.test'}]",
         );
         assert_eq!(own.routes_with_change(&before.routes, &after.routes), expected.routes);
+    }
+
+    #[test]
+    fn a_restriction_reaches_a_release_that_lacks_the_route() {
+        let before = spec("route = [{host = 'a.test'}]");
+        for (option, is_added) in [("allow = ['10.0.0.0/8']", true), ("compress = true", false)] {
+            let after = spec(&format!("route = [{{host = 'a.test', {option}}}]"));
+            assert_eq!(spec("").routes_with_change(&before.routes, &after.routes) == after.routes, is_added);
+        }
     }
 }

@@ -1,15 +1,17 @@
 //! Adds, removes and lists blocked clients.
 
 use super::{Planned, describe_networks, parse_networks};
-use crate::Fault;
 use crate::public::scope::Scope;
 use crate::public::workloads::rollout::deploy::check_not_leaving;
+use crate::{Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::controls::Network;
 use nodectl_model::ingress::controls::blocks::{Blocks, is_in_effect};
 use nodectl_model::ingress::options::IngressOption;
+use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1;
+use std::time::Duration;
 
 /// Ten years, which keeps every expiry a valid date.
 const DURATION_MS_MAX: u64 = 3650 * 86_400_000;
@@ -31,16 +33,47 @@ pub(super) fn plan_add(
     let entries = networks.iter().map(|network| (*network, expires_at_ms));
     let writes = state.plan_blocks(app.as_ref(), now_ms, |blocks| blocks.extend(entries))?;
 
-    let trusted = trusted_proxies(state);
-    let proxy = networks.iter().find(|network| trusted.iter().any(|proxy| proxy.covers(network)));
-    let warning = proxy.map(|network| {
-        format!("{network} is a trusted proxy, so the clients behind it are not blocked: block their own addresses")
-    });
+    let end = match expires_at_ms {
+        Some(at_ms) => format!("for {}", Span(Duration::from_millis(at_ms - now_ms))),
+        None => "until it is removed".to_owned(),
+    };
     Ok(Planned {
         writes,
-        summary: format!("blocked {} for {}", describe_networks(&networks), describe_owner(app.as_ref())),
-        warnings: Vec::from_iter(warning),
+        summary: format!(
+            "blocked {} for {}, {end}",
+            describe_networks(&networks),
+            describe_owner(app.as_ref())
+        ),
+        warnings: addition_warnings(state, app.as_ref(), &networks, expires_at_ms),
     })
+}
+
+fn addition_warnings(
+    state: &ClusterState,
+    app: Option<&AppKey>,
+    networks: &[Network],
+    expires_at_ms: Option<u64>,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let trusted = trusted_proxies(state);
+    let has_proxy = |network: &&Network| trusted.iter().any(|it| it.covers(network) || network.covers(it));
+    if let Some(network) = networks.iter().find(has_proxy) {
+        warnings.push(format!(
+            "{network} has a trusted proxy: that is blocked, but not the HTTP clients that it names"
+        ));
+    }
+
+    let source = auth::current().and_then(|call| call.source);
+    if let Some(own) = source.filter(|own| networks.iter().any(|network| network.contains(*own))) {
+        warnings.push(format!("this includes your own address, {own}; the API's port stays open to it"));
+    }
+
+    let present = state.blocks(app);
+    let had_no_end = |network: &&Network| present.get(*network) == Some(&None);
+    if let Some(network) = networks.iter().find(had_no_end).filter(|_| expires_at_ms.is_some()) {
+        warnings.push(format!("the block of {network} had no end, and now has one"));
+    }
+    warnings
 }
 
 pub(super) fn plan_removal(

@@ -46,12 +46,18 @@ pub(super) fn plan(
             ..AppMaintenance::default()
         })
     };
+    let mut dropped = present.as_ref().map(|present| present.allow.clone()).unwrap_or_default();
+    dropped.retain(|old| !wanted.allow.iter().any(|new| new.covers(old)));
+    let warning = (!dropped.is_empty()).then(|| {
+        format!("this replaces the allowed addresses, so {} gets 503 too", describe_networks(&dropped))
+    });
+
     let write =
         (present.as_ref() != Some(&wanted)).then(|| SettingWrite::json(maintenance_key(app), &wanted));
     Ok(Planned {
         writes: Vec::from_iter(write),
         summary: format!("maintenance mode of {app} is on: {}", describe_effect(&wanted)),
-        warnings: Vec::new(),
+        warnings: Vec::from_iter(warning),
     })
 }
 

@@ -182,6 +182,7 @@ impl Api {
             }
         };
 
+        reply.notes.extend(self.confirm_routes(&state, key).await);
         reply.rollout = Some(v1::RolledApp { app: key.app.to_string(), what: Some(what) });
         Ok(Some(Edited { reply, spec }))
     }

@@ -48,7 +48,6 @@ impl Api {
     ) -> BoxFuture<'_, Result<Reply, StoreError>> {
         Box::pin(async move {
             let view = self.store.shared_view();
-            let rerouted = super::route_change::rerouted_app(&view.state, &action);
             let steps = match &mut action {
                 Action::Transaction { steps, .. } => steps.as_mut_slice(),
                 only => std::slice::from_mut(only),
@@ -59,11 +58,7 @@ impl Api {
             }
             join_all(requests).await;
 
-            let reply = self.store.propose(&self.by(), action).await?;
-            if let Some(app) = rerouted {
-                self.await_routes_of(&app).await;
-            }
-            Ok(reply)
+            self.store.propose(&self.by(), action).await
         })
     }
 

@@ -48,6 +48,7 @@ impl Api {
         let build_secrets = crate::public::workloads::configuration::build_secrets::named_by(&request);
         let (mut prepared, reply) = self.propose_deploy(request, build_secrets.as_ref(), &tag).await?;
         prepared.notes.extend(tag.warning);
+        prepared.notes.extend(self.confirm_routes(&prepared.state, &prepared.app).await);
         prepared.notes.extend(self.grant_build_secrets(&prepared.app, build_secrets.as_ref()).await);
         let Prepared { app, spec, notes, urls, .. } = prepared;
         match reply {

@@ -51,6 +51,7 @@ impl Api {
         notes.extend(restore_points::rollback_note(&state, &app.key, number));
 
         let reply = self.propose_or_join(&action, None).await?;
+        notes.extend(self.confirm_routes(&state, &app.key).await);
         if let Some(site) = &site
             && let Err(error) = self.record_holders(&site.replicas).await
         {

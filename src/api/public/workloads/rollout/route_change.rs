@@ -104,18 +104,6 @@ fn amend(release: &Release, mut spec: AppSpec) -> Action {
     }
 }
 
-/// The app whose routes alone the action changes.
-pub(super) fn rerouted_app(state: &ClusterState, action: &Action) -> Option<AppKey> {
-    match action {
-        Action::Transaction { steps, .. } => steps.iter().find_map(|step| rerouted_app(state, step)),
-        Action::Deploy { app, image, spec, .. } => {
-            let mut live = state.current_releases(state.app(app)?);
-            live.any(|release| state.is_route_change(release, image, spec)).then(|| app.clone())
-        }
-        _ => None,
-    }
-}
-
 /// The request of the instance's HTTP health check under `spec`, if the routes of `spec` give it another host.
 fn changed_check(old: &AppSpec, spec: &AppSpec, instance: &Instance) -> Option<FrontPage> {
     let health = &spec.processes.get(&instance.process)?.health;
@@ -159,14 +147,20 @@ impl Api {
         Ok(())
     }
 
-    /// Waits until all reachable nodes have the change of routes that has just been committed.
-    pub(super) async fn await_routes_of(&self, key: &AppKey) {
-        let Some(routes_index) = self.store.shared_view().state.app(key).map(|app| app.modified) else {
-            return;
+    /// If the app serves other routes than it did `before`, waits until all reachable nodes have them. Returns a
+    /// warning that names the other nodes.
+    pub(crate) async fn confirm_routes(&self, before: &ClusterState, key: &AppKey) -> Option<String> {
+        let routes = |state: &ClusterState| {
+            let app = state.app(key)?;
+            Some(state.release(key, app.serving.or(app.target)?)?.spec.routes.clone())
         };
-        let request = v1::AwaitProxyRequest { routes_index, controls_version: 0 };
-        if let Some(warning) = self.await_proxies(request).await {
-            tracing::info!(app = %key.qualified(), "a change of routes is {warning}");
+        let after = self.store.view().state;
+        if routes(before)? == routes(&after)? {
+            return None;
         }
+
+        let request = v1::AwaitProxyRequest { routes_index: after.app(key)?.modified, controls_version: 0 };
+        let warning = Box::pin(self.await_proxies(request)).await?;
+        Some(format!("warning: the new routes are {warning}"))
     }
 }
