@@ -130,6 +130,34 @@ impl Dockerfile {
         paths.map(|path| path.trim_end_matches('/').to_owned()).collect()
     }
 
+    /// An SQLite file that its variables or its command name, unless the build brings it, or it lies among the code.
+    pub(crate) fn database_file(&self) -> Option<PathBuf> {
+        let image = self.image();
+        let words_of = |keywords: &'static [&str]| {
+            image.iter().filter(move |it| keywords.contains(&it.keyword.as_str())).flat_map(|it| &it.words)
+        };
+        let paths = words_of(&["ENV", "CMD", "ENTRYPOINT"]).filter_map(|word| word.rsplit(['=', ':']).next());
+        let mut paths = paths.map(|path| Path::new(path).components().collect::<PathBuf>());
+        paths.find(|path| {
+            let is_database =
+                path.extension().is_some_and(|it| it == "db" || it == "sqlite" || it == "sqlite3");
+            let directory = path.parent().filter(|it| it.has_root() && it.parent().is_some());
+            let has_code = |directory: &Path| {
+                words_of(&["COPY", "ADD"]).any(|word| Path::new(word) == path)
+                    || self
+                        .working_directory()
+                        .is_some_and(|working| working.starts_with(directory) && self.copies_here())
+            };
+            is_database && directory.is_some_and(|it| holds_data(&it.to_string_lossy()) && !has_code(it))
+        })
+    }
+
+    /// Whether it copies anything to a relative path.
+    fn copies_here(&self) -> bool {
+        let copies = self.image().into_iter().filter(|it| it.keyword == "COPY" || it.keyword == "ADD");
+        copies.filter_map(|it| it.words.last()).any(|target| !target.starts_with('/'))
+    }
+
     /// `None` if it depends on the base image.
     pub(crate) fn working_directory(&self) -> Option<PathBuf> {
         let changes = self.image().into_iter().filter(|it| it.keyword == "WORKDIR");

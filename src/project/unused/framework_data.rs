@@ -105,7 +105,31 @@ pub(super) fn check(source: &Listing<'_>, deploy: &Deploy) -> Vec<Unused> {
     let mut stores: Vec<(&Store, &str)> =
         find(true).filter(|_| !has_server).into_iter().chain(find(false)).collect();
     stores.dedup_by_key(|(store, _)| store.path);
+    if stores.is_empty() && !has_server {
+        return Vec::from_iter(of_dockerfile(deploy));
+    }
     stores.into_iter().filter_map(|(store, file)| store.warning(file, deploy)).collect()
+}
+
+fn of_dockerfile(deploy: &Deploy) -> Option<Unused> {
+    let dockerfile = deploy.dockerfile()?;
+    let database = dockerfile.database_file()?;
+    if deploy.kept_paths().iter().any(|kept| database.starts_with(kept)) {
+        return None;
+    }
+
+    let file = dockerfile.path.clone();
+    let summary =
+        format!("{file} keeps a database in {}, and every restart loses that data", database.display());
+    let remedy = remedy(&format!("data:{}", database.parent()?.display()), deploy);
+    Some(Unused { file, summary, advice: vec![format!("to keep it, {remedy}")], is_warning: true })
+}
+
+fn remedy(volume: &str, deploy: &Deploy) -> String {
+    match deploy.has_manifest || deploy.caller.is_server {
+        true => format!("add {volume:?} to volumes in [process.web] of nodectl.toml"),
+        false => format!("deploy with -v {volume}"),
+    }
 }
 
 impl Store {
@@ -136,10 +160,7 @@ impl Store {
             (None, Some(target)) => (format!("{name}:{}", target.display()), String::new()),
             (None, None) => (format!("{name}:WORKDIR/{}", self.path), String::new()),
         };
-        let remedy = match deploy.has_manifest || deploy.caller.is_server {
-            true => format!("add {volume:?} to volumes in [process.web] of nodectl.toml"),
-            false => format!("deploy with -v {volume}"),
-        };
+        let remedy = remedy(&volume, deploy);
 
         let content = if self.is_database { "its SQLite database" } else { "uploads" };
         Some(Unused {

@@ -123,6 +123,20 @@ fn the_steps_of_a_file_without_a_reader_are_named() {
 }
 
 #[test]
+fn a_new_app_is_offered_a_volume_for_the_database_that_its_dockerfile_names() {
+    for (steps, is_offered) in [
+        ("ENV KIND=sqlite3 FILE=/data/shop.db", true),
+        ("CMD [\"-db\", \"sqlite:////data/shop.sqlite3\"]", true),
+        ("ENV FILE=/data/shop.db\nVOLUME /data", false),
+        ("ENV FILE=/data/cities.db\nCOPY cities.db /data/cities.db", false),
+        ("ENV FILE=/data/shop.db\nWORKDIR /data\nCOPY . .", false),
+    ] {
+        let report = report(&with_dockerfile(&format!("FROM base\n{steps}")), &[]);
+        assert_eq!(report.ends_with("deploy with -v data:/data"), is_offered, "{steps}: {report}");
+    }
+}
+
+#[test]
 fn a_new_app_is_offered_the_volume_of_its_framework() {
     let files = [("config/database.yml", "production:\n  database: storage/production.sqlite3")];
     assert_has(&report(&with_buildpacks(), &files), &["Rails keeps its SQLite", "-v storage:/app/storage"]);
