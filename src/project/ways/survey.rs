@@ -267,6 +267,7 @@ fn default_compose_file(directory: &str, source: &Listing<'_>) -> Option<String>
 
 /// Whether a path, or the name of a build's stage, is that of something for developers.
 pub(crate) fn is_for_development(path: &str) -> bool {
-    let path = path.to_lowercase();
+    // A Dockerfile there builds a package, as one in `rpm` does.
+    let path = path.to_lowercase().replace("packaging/debian/", "deb/");
     path.split(['/', '.', '-', '_']).any(|word| DEVELOPMENT_WORDS.split_whitespace().any(|it| it == word))
 }
