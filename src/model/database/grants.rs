@@ -3,16 +3,36 @@
 use crate::ClusterState;
 use crate::app::{App, AppSpec};
 use crate::ids::{AppKey, SecretName};
+use crate::operation::{Operation, Plan};
+use crate::tenant::rights::Role;
 
 impl ClusterState {
-    /// The apps that are attached to the database `key`, name it, depend on it or have one of its secrets. While an
-    /// operation fills a database to replace another, it has that one's apps.
+    /// The apps that are attached to the database `key`, name it, depend on it or have one of its secrets. Without
+    /// any, they are those of its [`Self::replaced_database`].
     ///
     /// `None` if it is no database, if no app uses it, or if it accepts callers from another tenant.
     pub fn only_users_of_database(&self, key: &AppKey) -> Option<Vec<AppKey>> {
-        self.database(key)?;
-        let replaced = self.operation_on_app(key).and_then(|operation| operation.changed_database());
-        let key = replaced.as_ref().unwrap_or(key);
+        let mut users = self.own_users(key)?;
+        if users.is_empty() {
+            users = self.own_users(&self.replaced_database(key)?)?;
+        }
+        (!users.is_empty()).then_some(users)
+    }
+
+    /// The database for which `key` takes new data, or keeps the previous data. Only the operation of a deployer of
+    /// single apps counts: a deployer of the tenant may have replaced the data to take it away from them.
+    pub fn replaced_database(&self, key: &AppKey) -> Option<AppKey> {
+        let database = self.database(key)?;
+        let has_made_it = |operation: &Operation| {
+            let Plan::DatabaseReplacement(plan) = &operation.plan else { return false };
+            operation.app_key(&plan.target) == *key
+                && [&plan.source_id, &plan.target_id].contains(&&database.id)
+                && !operation.author.rights.allows(&key.tenant, None, Role::Deployer)
+        };
+        self.operations().into_iter().find(has_made_it)?.changed_database()
+    }
+
+    fn own_users(&self, key: &AppKey) -> Option<Vec<AppKey>> {
         let database = self.database(key)?;
         if !self.caller_policy(key).allowed.is_empty() {
             return None;
@@ -27,8 +47,7 @@ impl ClusterState {
         let attached =
             database.attachments.keys().map(|app| AppKey { tenant: key.tenant.clone(), app: app.clone() });
 
-        let users: Vec<AppKey> = named.map(|app| app.key.clone()).chain(attached).collect();
-        (!users.is_empty()).then_some(users)
+        Some(named.map(|app| app.key.clone()).chain(attached).collect())
     }
 }
 

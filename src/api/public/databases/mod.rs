@@ -134,6 +134,9 @@ impl v1::databases_server::Databases for Api {
         let state = self.view(false).await?.state;
         let database = find(&state, &tenant, &request.name)?.clone();
         let key = &database.key;
+        if state.replaced_database(key).is_none() {
+            auth::check_whole_tenant(&tenant)?;
+        }
         let status = Some(self.database_status(&state, &database).await);
 
         let mut unsaved = None;

@@ -76,6 +76,7 @@ async fn a_grant_covers_a_database_until_another_app_uses_it() {
         user.ok("Databases/GetLogin", json!({"name": "scratch"})).await;
         user.is_denied("Databases/GetLogin", json!({"name": "main"}), "needs the role deployer").await;
         user.is_denied("DatabaseArchives/Fork", json!({"name": "main", "new_name": "copy"}), "limited").await;
+        user.is_denied("Databases/Remove", json!({"name": "scratch"}), "for all of tenant").await;
         let restore = json!({"name": "main", "new_name": "scratch", "replaces_new": true});
         user.is_denied("DatabaseAdmin/Restore", restore, "for app billing/main").await;
     }

@@ -140,6 +140,7 @@ async fn no_request_field_reaches_another_tenant_or_app() {
         let mut request = about_shop(&descriptor(&method).input());
         match method.as_str() {
             "Apps/Scale" => request["counts"] = json!({"web": 2}),
+            "Logs/FindRequest" => request["id"] = json!("1e83f5a2"),
             "Instances/Exec" => request["start"]["command"] = json!(["sh"]),
             _ => {}
         }
