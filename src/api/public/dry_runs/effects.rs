@@ -8,7 +8,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::describe::differences;
 use nodectl_model::app::{App, Deployment, Release, Stage};
 use nodectl_model::cluster::node::Node;
-use nodectl_model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber};
+use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessName, ReleaseNumber};
 use nodectl_model::instance::Desired;
 use nodectl_model::project::common::differing;
 use nodectl_model::tenant::{self, rights::Role};
@@ -29,8 +29,8 @@ pub(super) struct States {
     settled: Change,
 }
 
-/// An instance's slot, release, generation and node. A simulation's ids mean nothing.
-type Placement = (u32, ReleaseNumber, u64, NodeId);
+/// An instance's slot, release, generation and node, and its id if it exists already. A simulation's ids mean nothing.
+type Placement = (u32, ReleaseNumber, u64, NodeId, Option<InstanceId>);
 
 impl States {
     /// Slow in a large cluster.
@@ -46,7 +46,8 @@ impl States {
         let mut affects_others = false;
         for key in self.apps() {
             let mut effects = immediate.of_app(&key);
-            effects.extend(settled.of_instances(&key));
+            let steered = immediate.of_steered_instances(&key);
+            effects.extend(steered.unwrap_or_else(|| settled.of_instances(&key, &immediate.before)));
             if !auth::sees_app(&key) {
                 affects_others |= !effects.is_empty();
                 continue;
@@ -159,7 +160,25 @@ impl Change {
         })
     }
 
-    fn of_instances(&self, key: &AppKey) -> Vec<String> {
+    /// For a call that pauses, resumes, promotes or ends a rollout. A simulation would finish that rollout on both sides,
+    /// and the present counts change all the time.
+    fn of_steered_instances(&self, key: &AppKey) -> Option<Vec<String>> {
+        let old = running_deployment(&self.before, self.before.app(key)?)?;
+        let app = self.after.app(key).filter(|app| !app.stopped && !app.removing)?;
+        let continued = running_deployment(&self.after, app).filter(|new| new.id == old.id);
+        if let Some(new) = continued.filter(|new| new.promoted == old.promoted) {
+            return (new.paused_at.is_some() != old.paused_at.is_some()).then(Vec::new);
+        }
+
+        let release = intended_release(&self.after, key)?;
+        let number = release.number;
+        let describe =
+            |process| format!("Replaces the instances of {key}/{process} that do not run v{number}.");
+        Some(release.spec.processes.keys().map(describe).collect())
+    }
+
+    /// `present` is the cluster's real state.
+    fn of_instances(&self, key: &AppKey, present: &ClusterState) -> Vec<String> {
         // A release that changes only routes takes over the instances of the serving one.
         let serving = self.before.app(key).and_then(|app| self.before.release(key, app.serving?));
         let original = |number: ReleaseNumber| match serving.zip(self.after.release(key, number)) {
@@ -171,7 +190,8 @@ impl Change {
         for (side, state) in [&self.before, &self.after].into_iter().enumerate() {
             for it in state.instances_of(key).filter(|it| it.desired == Desired::Run) {
                 let placements = &mut processes.entry(&it.process).or_default()[side];
-                placements.insert((it.slot, original(it.release), it.generation, it.node));
+                let id = present.instance(it.id).map(|_| it.id);
+                placements.insert((it.slot, original(it.release), it.generation, it.node, id));
             }
         }
 
