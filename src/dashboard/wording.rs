@@ -1,7 +1,7 @@
 //! Rewords the API's advice about CLI flags for the forms that have a control for the same thing.
 
 /// For the forms of pages, and for advice that a dialog's flags do not cover.
-const PHRASES: [(&str, &str); 8] = [
+const PHRASES: [(&str, &str); 9] = [
     (" (nodectl 0.8 or later; leave_volumes in the API)", ""),
     (" (--yes; leave_volumes in the API)", ""),
     ("or add --allow-http", "or tick the box that allows plain http"),
@@ -9,6 +9,10 @@ const PHRASES: [(&str, &str); 8] = [
     ("connect it again with --previews", "connect it again, and tick the box for previews"),
     ("use --port, or port", "use the Port field, or port"),
     ("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give --credentials FILE", "fill in both keys,"),
+    (
+        "deploy --remove-orphans removes such apps",
+        "they keep running, unless you tick the box that removes them",
+    ),
     ("; a time without an offset is in UTC", ""),
 ];
 /// The words that tell people to give a flag.

@@ -59,6 +59,7 @@ fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
         publish: words(context.field("publish")),
         leave_volumes: context.is_checked("leave_volumes"),
         yes: context.is_checked("leave_volumes"),
+        remove_orphans: context.is_checked("remove_orphans"),
         variables,
         ..Default::default()
     })

@@ -14,6 +14,7 @@ pub(super) fn compose(last: &Fields) -> Markup {
         (input("Project name", "project", last.get("project"), "shop", true))
         (textarea("compose.yaml", "compose", last.get("compose"), EXAMPLE, true))
         (textarea("Its variables, as in a .env file", "variables", "", "KEY=value, one a line", false))
+        label class="check" { input type="checkbox" name="remove_orphans"; "Remove the services that the file no longer has" }
         label class="check consent" {
             input type="checkbox" name="leave_volumes"; "Leave behind the volumes that are no longer mounted"
         }

@@ -76,6 +76,8 @@ pub async fn run(
     }
 
     if is_dry_run {
+        checked.project.orphans.retain(|app| !checked.removed.contains(app));
+        warn_of_orphans(&checked.project.orphans);
         return print_dry_run(&to_request(&checked, stored.as_ref(), &args)?, &client, &out).await;
     }
 
@@ -276,11 +278,15 @@ fn show_summary(out: &Out, project: &Project, steps: &[Step], apps: &[v1::AppSta
         out.table(&table)?;
     }
 
-    if !project.orphans.is_empty() {
-        let orphans = project.orphans.join(", ");
+    warn_of_orphans(&project.orphans);
+    Ok(())
+}
+
+fn warn_of_orphans(orphans: &[String]) {
+    if !orphans.is_empty() {
+        let orphans = orphans.join(", ");
         confirm::warn(&[format!(
             "the files have no service for {orphans}; deploy --remove-orphans removes such apps"
         )]);
     }
-    Ok(())
 }
