@@ -141,9 +141,8 @@ impl v1::databases_server::Databases for Api {
 
         let mut unsaved = None;
         let changed = if !request.dry_run {
-            if !self.is_dry_run {
-                unsaved = self.flush_before_removal(&state, &database).await;
-            }
+            // A dry run uploads the WAL too, since its question needs the warning.
+            unsaved = self.flush_before_removal(&state, &database).await;
             self.remove_database(key, request.purge).await?
         } else if let Some(action) = removal(&state, key, request.purge) {
             self.apply_to_copy(&mut state.clone(), action)?;

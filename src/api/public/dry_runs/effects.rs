@@ -255,9 +255,9 @@ impl Change {
         for entry in keys(differing(&before.trash, &after.trash)) {
             let volume = &entry.0;
             let effect = match (before.trash.contains_key(&entry), after.trash.contains_key(&entry)) {
-                (false, true) => "goes to the trash",
-                (true, false) if after.volumes.contains_key(volume) => "returns from the trash",
-                (true, false) => "is deleted from the trash",
+                (false, true) => "goes to the trash".to_owned(),
+                (true, false) if after.volumes.contains_key(volume) => "returns from the trash".to_owned(),
+                (true, false) => format!("with ID {} is deleted from the trash for good", entry.1),
                 _ => continue,
             };
             effects.extend(auth::sees_app(&volume.app).then(|| format!("Volume {volume} {effect}.")));

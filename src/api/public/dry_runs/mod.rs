@@ -126,6 +126,7 @@ impl Api {
         request: v1::DryRunRequest,
         extensions: http::Extensions,
     ) -> Result<v1::DryRun, Status> {
+        auth::scope(call.clone(), Some(self.store.clone()), self.await_leader(&request)).await?;
         let view = self.view(false).await?;
         let before = view.state.clone();
         let copy = Arc::new(StoreCopy::new(self.store.clone(), view));
@@ -146,6 +147,22 @@ impl Api {
         dry_run.effects.extend(forecast.warnings);
         dry_run.reply = reply;
         Ok(dry_run)
+    }
+
+    /// Makes the handler's waits for the leader, which does not change a copy.
+    async fn await_leader(&self, request: &v1::DryRunRequest) -> Result<(), Fault> {
+        let method = request.method.as_str();
+        let restores =
+            [rpc::backups::RESTORE.name, rpc::project_backups::RESTORE.name, rpc::data_rollbacks::START.name];
+        if restores.contains(&method) {
+            self.await_catalogues().await?;
+        }
+        if method == rpc::database_admin::RESTORE.name {
+            let restore = v1::CopyDatabaseRequest::decode(request.request.clone());
+            self.await_backups_to_restore(&restore.map_err(|error| Fault::Invalid(error.to_string()))?)
+                .await?;
+        }
+        Ok(())
     }
 
     /// The handler of a project's deploy runs the CLI, which cannot work on a copy.

@@ -43,7 +43,8 @@ pub(crate) fn of_backup_task(state: &ClusterState, task: &Task) -> Vec<String> {
             replacements.iter().flat_map(|it| of_volume_restore(state, it)).collect()
         }
         Task::Remove { subject, ids } => {
-            vec![format!("Deletes these backups of {subject} for good: {}.", ids.join(", "))]
+            let ids = listed(ids.iter().map(|id| format!("{id:.8}"))).unwrap_or_default();
+            vec![format!("Deletes these backups of {subject} for good: {ids}.")]
         }
         Task::BackUp(_) | Task::Verify(_) | Task::VerifyDatabase(_) => Vec::new(),
     }
@@ -55,7 +56,7 @@ fn of_volume_restore(state: &ClusterState, replacement: &Replacement) -> Vec<Str
         true => format!("Volume {target} starts empty."),
         false => {
             let time = format_time(backup.at_ms, "UTC");
-            format!("Volume {target} gets the data of {source} from {time} (backup {}).", backup.id)
+            format!("Volume {target} gets the data of {source} from {time} (backup {:.8}).", backup.id)
         }
     }];
 

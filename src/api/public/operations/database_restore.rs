@@ -17,18 +17,29 @@ use nodectl_proto::v1;
 use tonic::Status;
 
 impl Api {
+    /// Returns the database whose backups the request reads, once it has its first one.
+    pub(crate) async fn await_backups_to_restore(
+        &self,
+        request: &v1::CopyDatabaseRequest,
+    ) -> Result<AppKey, Fault> {
+        let original = AppKey { tenant: tenant(&request.tenant)?, app: database_name(&request.name)? };
+        auth::check_app(&original)?;
+
+        let may_fork =
+            request.replaces_new && fork_source(&self.store.view().state, &original, request).is_some();
+        // A dry run has waited before it copied the state.
+        if request.at_us.is_none() && request.source.is_empty() && !may_fork && !self.is_dry_run {
+            self.await_first_backup(&original).await;
+        }
+        Ok(original)
+    }
+
     pub(crate) async fn start_database_restore(
         &self,
         request: v1::CopyDatabaseRequest,
     ) -> Result<v1::Operation, Status> {
-        let tenant = tenant(&request.tenant)?;
-        let original = AppKey { tenant: tenant.clone(), app: database_name(&request.name)? };
-        auth::check_app(&original)?;
-        let may_fork =
-            request.replaces_new && fork_source(&self.store.view().state, &original, &request).is_some();
-        if request.at_us.is_none() && request.source.is_empty() && !may_fork {
-            self.await_first_backup(&original).await;
-        }
+        let original = self.await_backups_to_restore(&request).await?;
+        let tenant = original.tenant.clone();
 
         let state = self.view(false).await?.state;
         let database = find(&state, &tenant, replaced_name(&request))?;
