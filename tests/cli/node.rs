@@ -1,7 +1,7 @@
 //! A node that plays a script: for each method the requests that came, and the replies to give.
 
 use crate::golden::{Run, nodectl};
-use crate::single_reply::{DNS, LOGS, OPERATIONS, REGISTRY, SingleReply, VOLUME_LIFECYCLE};
+use crate::single_reply::{DNS, LOGS, NODE_MAINTENANCE, OPERATIONS, REGISTRY, SingleReply, VOLUME_LIFECYCLE};
 use nodectl_proto::v1::*;
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -475,6 +475,7 @@ impl Node {
                 // The trash is empty, no operation runs, DNS is not managed, and there is no image to pull.
                 .add_service(SingleReply::<VOLUME_LIFECYCLE>::new(|()| ()))
                 .add_service(SingleReply::<OPERATIONS>::new(|()| ()))
+                .add_service(SingleReply::<NODE_MAINTENANCE>::new(finished_restart))
                 .add_service(SingleReply::<DNS>::new(|()| ()))
                 .add_service(SingleReply::<REGISTRY>::new(|()| PullProgress {
                     stage: "done".into(),
@@ -551,4 +552,10 @@ pub fn eventually<T>(description: &str, mut check: impl FnMut() -> Option<T>) ->
         std::thread::yield_now();
         std::thread::park_timeout(Duration::from_millis(5));
     }
+}
+
+fn finished_restart(request: RestartNodesRequest) -> Operation {
+    let target = |name| OperationTarget { name, state: "done".into(), ..Default::default() };
+    let targets = request.nodes.into_iter().map(target).collect();
+    Operation { id: "ab".into(), state: "done".into(), targets, ..Default::default() }
 }

@@ -12,18 +12,20 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 
 /// tonic needs a type for each service's name, so a service is an index into this list.
-const NAMES: [&str; 5] = [
+const NAMES: [&str; 6] = [
     "nodectl.v1.VolumeLifecycle",
     "nodectl.v1.Operations",
     "nodectl.v1.Registry",
     "nodectl.v1.Logs",
     "nodectl.v1.Dns",
+    "nodectl.v1.NodeMaintenance",
 ];
 pub const VOLUME_LIFECYCLE: usize = 0;
 pub const OPERATIONS: usize = 1;
 pub const REGISTRY: usize = 2;
 pub const LOGS: usize = 3;
 pub const DNS: usize = 4;
+pub const NODE_MAINTENANCE: usize = 5;
 
 /// A flag for compression, and the message's length.
 const FRAME_HEADER_BYTES: usize = 5;

@@ -34,24 +34,20 @@ fn upgrade(node: &Node) -> Run {
 fn upgrade_finishes_although_each_step_loses_its_connection_once() {
     let node = cluster();
     let scripts = &node.scripts;
-    // The plan, the two checks of the servers, and the poll after the lost activation.
-    for _ in 0..4 {
-        scripts.upgrade_status.fail(Status::unavailable("http2 error"));
-        scripts.upgrade_status.answer(running("old"));
-    }
-    scripts.upgrade_status.answer(running(SHA256));
+    scripts.upgrade_status.fail(Status::unavailable("http2 error"));
+    scripts.upgrade_status.answer(running("old"));
     scripts.upload_binary.fail(Status::cancelled("operation was canceled"));
     scripts.upload_binary.answer(UploadBinaryReply { sha256: SHA256.into() });
     scripts.stage.fail(Status::unknown("transport error"));
     scripts.stage.answer(running("old"));
-    scripts.activate.fail(Status::internal("h2 protocol error: http2 error"));
-    scripts.activate.answer(running("old"));
 
     let run = upgrade(&node);
     assert_eq!(run.code, Some(0), "{}", run.stderr);
     assert!(run.stdout.ends_with("1 upgraded, 0 already up to date\n"), "{}", run.stdout);
     assert_eq!(scripts.upload_binary.requests(), [b"abc", b"abc"]);
-    assert_eq!(scripts.activate.requests().len(), 2);
+    assert_eq!(scripts.stage.requests().len(), 2);
+    // The leader restarts the nodes.
+    assert_eq!(scripts.activate.requests(), []);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::{check_controls_previews, connect};
 use crate::public::dry_runs::forecast;
-use crate::{Api, Fault, auth};
+use crate::{Api, auth};
 use nodectl_forge::records::Connection;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
@@ -37,7 +37,7 @@ impl Disconnection {
         }
 
         let mut notes = vec![format!("disconnected from {}", self.url)];
-        match api.forge().access(before, &self.project).map_err(Fault::from) {
+        match api.forge().access(before, &self.project) {
             Ok(access) => notes.extend(Box::pin(connect::unregister_webhook(before, &access)).await),
             Err(error) => notes.push(format!("delete any webhook from {}: {error}", self.url)),
         }
