@@ -59,7 +59,7 @@ fn describe_rollout(rolled: &v1::RolledApp) -> String {
     let app = &rolled.app;
     match &rolled.what {
         Some(What::Started(started)) => format!("Deploying {app} v{}.", started.release),
-        Some(What::Skipped(reason)) => format!("Not deployed: {app} {reason}"),
+        Some(What::Skipped(reason)) => format!("{app} {reason}"),
         Some(What::Refused(reason)) => format!("warning: not deployed: {app} {reason}"),
         Some(What::Pending(_)) | None => format!("{app} gets it with its next deploy."),
     }

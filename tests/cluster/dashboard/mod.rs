@@ -238,10 +238,7 @@ fn shows_text_and_no_secrets(session: &Curl) {
     post("deploy", &[request, ("plan", "of-another-release")]).expect(409, "The plan has changed");
     post("deploy", &[request, ("plan", shown["fingerprint"].as_str().unwrap())])
         .expect(200, "Deploying shop v2");
-    wait_for("the rollout", SOON, || {
-        let page = session.get("/ui/apps/shop").body;
-        (page.contains("<span>v2</span>") && !page.contains("Rollout of")).then_some(()).ok_or(page)
-    });
+    wait_for_release(session, 2);
     session.get("/ui/apps/shop?tab=config").expect(200, "&lt;img src=x id=injected&gt;").expect(200, "KEY");
 
     for page in PAGES.into_iter().chain(["do/config-set?app=shop&name=KEY", "do/rollback?app=shop&release=1"])
@@ -249,6 +246,14 @@ fn shows_text_and_no_secrets(session: &Curl) {
         let body = session.get(&format!("/ui/{page}")).expect(200, "nodectl ").body;
         assert!(!body.contains(SECRET) && !body.contains(HTML), "{page}: {body}");
     }
+}
+
+fn wait_for_release(session: &Curl, number: u32) {
+    wait_for("the rollout", SOON, || {
+        let page = session.get("/ui/apps/shop").body;
+        let is_current = page.contains(&format!("<span>v{number}</span>"));
+        (is_current && !page.contains("Rollout of")).then_some(()).ok_or(page)
+    });
 }
 
 fn edits_the_app(session: &Curl) {
@@ -263,14 +268,12 @@ fn edits_the_app(session: &Curl) {
     post("settings", &format!("process=web&key.web.memory=64MB&plan={shown}")).expect(200, "Deploying shop");
     post("settings", "set=web.memroy%3D1GB").expect(400, "memroy");
 
+    // During a rollout, a new domain would join its release.
+    wait_for_release(session, 3);
     post("domain-add", "host=store.localhost&tls=off").expect(200, "Deploying shop");
     let manifest = session.get("/ui/do/export?app=shop").expect(200, "64MB").expect(200, "store.localhost");
     assert!(!manifest.body.contains(SECRET));
-
-    wait_for("the rollout", SOON, || {
-        let page = session.get("/ui/apps/shop").body;
-        (page.contains("<span>v4</span>") && !page.contains("Rollout of")).then_some(()).ok_or(page)
-    });
+    wait_for_release(session, 4);
 }
 
 /// The browser has tested the shell on loopback. The API port hands over its connections in another way.
