@@ -187,7 +187,7 @@ fn operations_keep_the_invariants_and_converge() {
     let sweep = Sweep {
         first_seeds: &[SEEDS.start],
         covering_count: DEFAULT_SEEDS,
-        pinned_seeds: &[2_600_017],
+        pinned_seeds: &[2_600_013, 2_600_017],
         has_large_worlds: false,
         events: &[
             "project-rollout",
