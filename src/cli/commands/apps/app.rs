@@ -216,10 +216,13 @@ pub(crate) async fn until_gone(app: &str, client: &Client, bar: &ProgressBar) ->
     let mut backoff = if bar.is_hidden() { Backoff::default() } else { Backoff::quiet() };
     backoff.succeeded();
 
+    let is_denial = |status: &tonic::Status| status.code() == tonic::Code::PermissionDenied;
     loop {
         let lost = match watch_once(app, client, bar, &mut backoff).await {
             Ok(()) => return Ok(()),
             Err(error) if is_not_found(&error) => return Ok(()),
+            // A grant for an app covers its database only until that is removed.
+            Err(error) if error.downcast_ref().is_some_and(is_denial) => return Ok(()),
             Err(error) => error,
         };
         bar.set_message(follow::LOST);
