@@ -28,6 +28,18 @@ impl Api {
         &self,
         request: v1::SetBackupStoreRequest,
     ) -> Result<v1::BackupStoreView, Fault> {
+        let had_none = self.store.view().state.backup_store().is_none();
+        let result = Box::pin(self.replace_store(request.clone())).await;
+
+        // The leader starts the built-in store by itself, just after the first deploy with a volume.
+        let is_built_in = self.store.view().state.backup_store().is_some_and(|store| store.is_built_in());
+        if result.is_err() && had_none && is_built_in {
+            return Box::pin(self.replace_store(request)).await;
+        }
+        result
+    }
+
+    async fn replace_store(&self, request: v1::SetBackupStoreRequest) -> Result<v1::BackupStoreView, Fault> {
         let state = self.view(false).await?.state;
         let old = state.backup_store();
         if !request.take_over {
