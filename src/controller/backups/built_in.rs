@@ -16,7 +16,15 @@ const FULL_RECORD_AGE_MAX_MS: u64 = 60_000;
 
 /// The store of a cluster that has had none.
 pub fn first_store(state: &ClusterState, now_ms: u64) -> Store {
-    Store { set_at_ms: now_ms, ..Store::built_in(Store::owner_text(state.cluster_id, clock::random_u64())) }
+    Store { set_at_ms: now_ms, ..Store::built_in(first_owner(state)) }
+}
+
+/// The owner of a cluster's first store, whichever kind that is. It is not random, because an attempt to set a bucket
+/// may write it there and then fail, and the built-in store may start before the next attempt.
+pub fn first_owner(state: &ClusterState) -> String {
+    // Copies that are restored from one file have the same id, but each has a new first node.
+    let first_node = state.nodes.values().min_by_key(|node| (node.joined_at, node.id));
+    Store::owner_text(state.cluster_id, first_node.map_or(0, |node| node.id.0 as u64))
 }
 
 /// The writes that make `store`, which is the built-in one, the cluster's.

@@ -145,7 +145,8 @@ fn every_copy_of_a_volume_keeps_links_holes_and_metadata() {
         server.ok("backups set --store store");
         server.ok("backups run shop-db");
         worker.shell("rm d2/volumes/default/shop-db/dir-data.1/data/b.db");
-        let id = server.json("backups ls shop-db")["backups"][0]["id"].clone();
+        let list = server.json("backups ls shop-db");
+        let id = &list["backups"].as_array().unwrap().last().unwrap()["id"];
         server.ok(&format!("backups restore shop-db/dir-data --id {id}"));
         check(&worker);
     });

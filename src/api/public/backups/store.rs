@@ -62,14 +62,10 @@ impl Api {
         let credentials = self.store_credentials(&state, &store, &request)?;
         let recovery_key = self.needed_recovery_key(&state, &request)?;
 
-        // The first password is committed on its own, because the marker in the store derives from it. Without a
-        // store it has no effect, and the next attempt uses it.
+        // The first password is committed on its own. Without a store it has no effect, and the next attempt uses it.
         let password = self.backup_password(&state).await?;
         if store.owner.is_empty() {
-            // Derived, so that a first attempt which fails after writing the marker can be repeated.
-            let hash = blake3::derive_key("nodectl backup store owner", password.expose());
-            let token = u64::from_le_bytes(std::array::from_fn(|at| hash[at]));
-            store.owner = Store::owner_text(state.cluster_id, token);
+            store.owner = built_in::first_owner(&state);
         }
         let mut access = Access::new(store, credentials, password);
         let mut writes = match request.new_key {

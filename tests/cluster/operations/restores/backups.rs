@@ -12,10 +12,17 @@ fn wait_for_page(host: &Host, text: &str) {
     wait_for_text(text, || host.page("db", "/rows"));
 }
 
+/// The time of the newest backup. The built-in store may have made earlier ones.
+fn newest_backup(host: &Host) -> serde_json::Value {
+    let list = host.json("backups ls db");
+    list["backups"].as_array().unwrap().last().unwrap()["at"].clone()
+}
+
 #[test]
 fn volume_is_restored_to_an_earlier_time_and_a_failing_store_raises_an_alert() {
     with_lab(|lab| {
         let server = lab.init("");
+        server.ok("backups off");
         server.deploy("db", VOLUME);
         write_page(&server, "first");
         assert_contains(&server.ok("cluster show"), "no backup of db/data.1");
@@ -24,10 +31,10 @@ fn volume_is_restored_to_an_earlier_time_and_a_failing_store_raises_an_alert() {
         server.ok("backups set --store store");
         server.wait_for("backups show", "db/data.1 ok");
         server.wait_for("backups show", "cluster ok");
-        let first = server.json("backups ls db")["backups"][0]["at"].clone();
+        let first = newest_backup(&server);
         write_page(&server, "second");
         server.ok("backups run db/data");
-        let second = server.json("backups ls db")["backups"][1]["at"].clone();
+        let second = newest_backup(&server);
         write_page(&server, "unsaved");
 
         server.ok(&format!("backups restore db/data --at {first}"));
@@ -61,7 +68,7 @@ fn backup_after_a_stop_has_the_last_write() {
 
         server.ok("app stop db");
         server.ok("backups run db");
-        let at = server.json("backups ls db")["backups"][1]["at"].clone();
+        let at = newest_backup(&server);
         server.ok(&format!("backups restore db/data --at {at}"));
         server.ok("app start db");
 

@@ -64,6 +64,24 @@ fn one_node_gets_a_file_and_a_table_back_even_after_two_changes_of_store() {
     });
 }
 
+#[test]
+fn store_that_a_failed_attempt_has_marked_can_be_set_after_the_built_in_one_has_started() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let worker = lab.join(2, &server, "--worker");
+        worker.shell("mkdir store; mount -n -t tmpfs tmpfs store");
+        assert_contains(&server.fails("backups set --store store"), "node m2 cannot use it");
+
+        server.deploy("shop", "volumes = ['data:/www']");
+        server.wait_for("backups show", "built-in");
+        worker.shell("umount -n store");
+
+        server.ok("backups set --store store");
+        server.ok("backups run shop");
+        assert!(lab.path("store/volumes/default/shop/data.1").is_dir());
+    });
+}
+
 /// Host 1 is the only server. Only host 2, a worker, takes instances.
 fn three_nodes(lab: &Lab) -> [Host<'_>; 3] {
     let server = lab.init("");
