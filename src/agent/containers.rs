@@ -358,10 +358,8 @@ impl Containers for Host {
         if let Some(reason) = self.pause_reason(instance) {
             return Answer::Maintenance(reason);
         }
-        let answer = match self.run_probe(instance, attempt, address, health).await {
-            Answer::Unwell(reason) if self.is_check_waived(instance) => Answer::Degraded(reason),
-            answer => answer,
-        };
+        let answer = self.run_probe(instance, attempt, address, health).await;
+        let answer = self.apply_waiver(instance, attempt, health, answer).await;
         self.pause_reason(instance).map_or(answer, Answer::Maintenance)
     }
 

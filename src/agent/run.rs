@@ -287,6 +287,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 background::spawn(async move {
                     let Some(results) = containers.uptest(&assignment).await else { return };
                     let failure = results.into_iter().find(|result| result.failure.is_some());
+                    let failure = failure.filter(|_| !assignment.instance.is_check_waived);
                     let _ = seen.send((assignment.instance.id, attempt, Seen::Uptested { failure }));
                 });
             }

@@ -27,7 +27,7 @@ pub struct Instance {
     pub awaited_page: Option<crate::app::front_page::FrontPage>,
     /// The default check may restart it if it hangs. False if it was placed before that could be turned off.
     pub checks_hangs: bool,
-    /// An error response to its health check only degrades it, because its release was kept in spite of that.
+    /// It serves although it fails its health check or its uptests, because its release was kept in spite of that.
     pub is_check_waived: bool,
     pub observed: Observed,
     /// Log index of the last change of the desired part.

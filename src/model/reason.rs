@@ -20,6 +20,9 @@ pub const LISTENERS_SEPARATOR: &str = ", but the app listens on ";
 /// Precedes the status, in the message of a health check that got an error response.
 pub const ANSWERED: &str = " answered ";
 
+/// Precedes the failure of a health command, in a server with a volume that accepts connections all the same.
+pub const PORT_OPEN: &str = "its port is open, but ";
+
 /// Begins the part of a stopped instance's message that says that its grace period ran out.
 pub const KILLED_AFTER_GRACE: &str = "killed, because it still ran";
 

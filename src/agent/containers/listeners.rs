@@ -25,6 +25,11 @@ impl Listeners {
         describe(&self.sockets(pid).await, port)
     }
 
+    /// Whether it listens on `port`, and not only on loopback.
+    pub(super) async fn has_port(&self, pid: i32, port: u16) -> bool {
+        self.sockets(pid).await.iter().any(|socket| !socket.ip().is_loopback() && socket.port() == port)
+    }
+
     /// Whether other containers can connect to another port than `port`.
     pub(super) async fn has_other_port(&self, pid: i32, port: u16) -> bool {
         self.sockets(pid).await.iter().any(|socket| !socket.ip().is_loopback() && socket.port() != port)

@@ -7,6 +7,7 @@ use nodectl_model::app::front_page::{FrontPage, PageOutcome, PageReply, REQUEST_
 use nodectl_model::app::{Check, Health};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
+use nodectl_model::reason::PORT_OPEN;
 use nodectl_runtime::{ExecSpec, State};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -34,10 +35,39 @@ impl Host {
         Some(PageReply { outcome, log_tail, last_status })
     }
 
-    pub(super) fn is_check_waived(&self, id: InstanceId) -> bool {
-        self.views.get().is_some_and(|views| {
-            views.borrow().instances.iter().any(|it| it.instance.id == id && it.instance.is_check_waived)
-        })
+    /// Lets an instance whose check is waived serve as long as it responds. A failed command does not show whether it
+    /// responds, so its port stands in, and the message tells the leader.
+    pub(super) async fn apply_waiver(
+        &self,
+        id: InstanceId,
+        attempt: u32,
+        health: &Health,
+        answer: Answer,
+    ) -> Answer {
+        let is_waived = || self.read_assignment(id, |it| Some(it.instance.is_check_waived)) == Some(true);
+        let is_command = matches!(health.check, Check::Command { .. });
+        match answer {
+            Answer::Unwell(reason) if is_waived() => Answer::Degraded(reason),
+            Answer::Failed(reason) if is_command && self.listens_with_a_volume(id, attempt).await => {
+                let reason = format!("{PORT_OPEN}{reason}");
+                if is_waived() { Answer::Degraded(reason) } else { Answer::Failed(reason) }
+            }
+            answer => answer,
+        }
+    }
+
+    /// False for a managed database, whose check is never waived.
+    async fn listens_with_a_volume(&self, id: InstanceId, attempt: u32) -> bool {
+        let port = self.read_assignment(id, |assignment| {
+            assignment.process().filter(|it| it.has_volumes() && !it.is_database_server())?.port
+        });
+        let Some((port, watched)) = port.zip(self.get(id, attempt)) else { return false };
+        watched.listeners.has_port(watched.container.pid(), port).await
+    }
+
+    fn read_assignment<T>(&self, id: InstanceId, read: impl FnOnce(&Assignment) -> Option<T>) -> Option<T> {
+        let view = self.views.get()?.borrow();
+        read(view.instances.iter().find(|it| it.instance.id == id)?)
     }
 
     pub(super) async fn run_probe(

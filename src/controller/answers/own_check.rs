@@ -1,5 +1,5 @@
-//! Decides about a new instance that responds to its own health check with errors, on a volume that its release may
-//! have migrated. The scheduler fails a deployment for any other failed check. Pure.
+//! Decides about a new instance that responds, but fails its own check or its uptests, on a volume that its release
+//! may have migrated. The scheduler fails a deployment for any other failed check. Pure.
 
 use super::{rollout, volumes};
 use nodectl_model::ClusterState;
@@ -34,7 +34,7 @@ pub(super) fn decide(
     let instance = state.instance(instance).filter(|it| is_undecided(state, deployment, it))?;
     let process = &instance.process;
     if let Some(volume) = written {
-        let fault = format!("{process} fails its health check");
+        let fault = format!("{process} fails its checks");
         return super::keep(deployment, &fault, &volumes::describe(volume), Some(process));
     }
 

@@ -297,18 +297,27 @@ async fn release_that_has_written_to_its_volume_is_kept() {
 }
 
 #[tokio::test]
-async fn release_that_answers_its_own_check_with_errors_is_kept_only_on_a_volume_that_it_has_written() {
+async fn release_that_responds_but_fails_its_own_check_is_kept_only_on_a_volume_that_it_has_written() {
     use DeploymentStatus::{Reverted, Running};
     const ERRORS: &str = "not healthy within 30 s: GET /up on port 80 answered 500";
     const SILENCE: &str = "not healthy within 30 s: nothing listens on port 80";
+    const LISTENS: &str = "not healthy within 30 s: its port is open, but the check exited with status 1";
+    const CLOSED: &str = "not healthy within 30 s: the check exited with status 1: nobody answered me";
+    const UPTEST: &str = "uptest login exited with status 1";
+    const PAGE: &str = "health = '/up'";
+    const COMMAND: &str = "health = { command = 'check' }";
 
-    let rest = format!("{DATA}\nhealth = '/up'");
-    for (reason, is_written, expected) in [
-        (ERRORS, true, (Running, true)),
-        (ERRORS, false, (Reverted, false)),
-        (SILENCE, true, (Reverted, false)),
+    for (check, reason, is_written, expected) in [
+        (PAGE, ERRORS, true, (Running, true)),
+        (PAGE, ERRORS, false, (Reverted, false)),
+        (PAGE, SILENCE, true, (Reverted, false)),
+        (COMMAND, LISTENS, true, (Running, true)),
+        (COMMAND, LISTENS, false, (Reverted, false)),
+        (COMMAND, CLOSED, true, (Reverted, false)),
+        (PAGE, UPTEST, true, (Running, true)),
+        (PAGE, UPTEST, false, (Reverted, false)),
     ] {
-        let mut world = with_new_image(deploying(&rest));
+        let mut world = with_new_image(deploying(&format!("{DATA}\n{check}")));
         let running = (key("shop"), deployment(&world).id);
         Arc::make_mut(world.state.deployments.get_mut(&running).unwrap()).baselines.clear();
         for _ in 0..3 {

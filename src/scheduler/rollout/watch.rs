@@ -4,11 +4,11 @@
 use super::verdict::{CRASHES_TO_FAIL, describe_crashes, is_up};
 use crate::context::Context;
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Stage};
+use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Stage, uptest};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::ChangeKind;
-use nodectl_model::instance::{Desired, Exit, Instance, Phase};
-use nodectl_model::reason::{ANSWERED, Reason};
+use nodectl_model::instance::{Desired, Exit, Instance, Observed, Phase};
+use nodectl_model::reason::{ANSWERED, PORT_OPEN, Reason};
 use nodectl_model::time::Timestamp;
 
 /// The revert of a crash loop, unless the controller gathers evidence first.
@@ -31,29 +31,40 @@ pub fn may_have_migrated(state: &ClusterState, deployment: &Deployment) -> bool 
     })
 }
 
-/// Whether a new instance responds to its own health check with errors, on a volume that it may have migrated. The
+/// Whether a new instance responds, but fails its own check or its uptests, on a volume that it may have migrated. The
 /// controller then decides about the deployment, once it knows whether the volume was written to.
 pub fn awaits_volume_search(state: &ClusterState, deployment: &Deployment, instance: &Instance) -> bool {
     let seen = &instance.observed;
-    let has_answered = match &seen.last_exit {
-        Some(Exit::Unhealthy(reason)) => Reason::NotHealthyInTime.is_in(reason) && reason.contains(ANSWERED),
-        Some(_) => false,
-        None => seen.message.contains(ANSWERED),
-    };
     let Some(spec) = state.release(&instance.app, instance.release).map(|release| &release.spec) else {
         return false;
     };
-    let has_own_check = |process: &ProcessSpec| matches!(process.health.check, Check::Http { .. });
+    let Some(process) = spec.processes.get(&instance.process) else { return false };
 
-    has_answered
+    has_responded(process, seen)
         && !seen.ready
         && state.feature_level >= LEVEL_8
         && instance.release == deployment.release
         && instance.desired == Desired::Run
         && deployment.stage == Stage::Rollout
         && spec.deploy.auto_revert
-        && spec.processes.get(&instance.process).is_some_and(|it| has_own_check(it) && it.has_volumes())
+        && process.has_volumes()
         && may_have_migrated(state, deployment)
+}
+
+/// Whether the instance's report shows a failed check of a server that is up.
+fn has_responded(process: &ProcessSpec, seen: &Observed) -> bool {
+    let is_response = |message: &str| match process.health.check {
+        Check::Http { .. } => message.contains(ANSWERED),
+        Check::Command { .. } => message.contains(PORT_OPEN),
+        Check::Tcp => false,
+    };
+    match &seen.last_exit {
+        // Uptests run only once the health check has passed.
+        Some(Exit::Unhealthy(reason)) if reason.starts_with(uptest::FAILURE_PREFIX) => process.port.is_some(),
+        Some(Exit::Unhealthy(reason)) => Reason::NotHealthyInTime.is_in(reason) && is_response(reason),
+        Some(_) => false,
+        None => is_response(&seen.message),
+    }
 }
 
 /// The change that reverts the app's serving release, if it crash-loops while it is watched.
