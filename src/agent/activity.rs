@@ -1,5 +1,6 @@
 //! Tells an instance that is working from one that is deadlocked, while neither responds. Pure. Start at [`Patience`].
 
+use crate::track::Seen;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
@@ -93,6 +94,21 @@ impl Patience {
         }
 
         now - self.silent_since < self.limit && self.worked_at.is_some_and(|at| now - at < self.quiet)
+    }
+}
+
+/// Reports when an `exec` begins and ceases to postpone a restart. Its user may have forgotten it.
+#[derive(Default)]
+pub(crate) struct ExecNotice {
+    awaits_exec: bool,
+}
+
+impl ExecNotice {
+    pub fn update(&mut self, awaits_exec: bool, report: &impl Fn(Seen) -> bool) {
+        if self.awaits_exec != awaits_exec {
+            self.awaits_exec = awaits_exec;
+            report(Seen::AwaitsExec(awaits_exec));
+        }
     }
 }
 

@@ -139,6 +139,8 @@ pub(crate) struct Timeouts<'a> {
     heeds_work: bool,
     /// `None` while the instance responds.
     patience: Option<Patience>,
+    /// Whether an `exec` has excused the last result, which would have counted.
+    pub awaits_exec: bool,
 }
 
 enum State {
@@ -156,7 +158,7 @@ enum State {
 impl<'a> Timeouts<'a> {
     /// An `exec` always excuses a timeout. The instance's own work does so only if this `heeds_work`.
     pub fn new(traffic: Option<&'a Traffic>, heeds_work: bool) -> Self {
-        Self { traffic, state: State::Responsive, heeds_work, patience: None }
+        Self { traffic, state: State::Responsive, heeds_work, patience: None, awaits_exec: false }
     }
 
     /// `check` repeats the check with the given timeout.
@@ -167,6 +169,7 @@ impl<'a> Timeouts<'a> {
         let Some(traffic) = self.traffic.filter(|_| answer.is_timeout()) else {
             self.state = State::Responsive;
             self.patience = None;
+            self.awaits_exec = false;
             return Verdict::Counts(1);
         };
 
@@ -175,12 +178,13 @@ impl<'a> Timeouts<'a> {
             let patience = Patience::new(traffic.request_timeout, now);
             if self.heeds_work { patience } else { patience.ignoring_work() }
         });
-        let is_excused = patience.excuses((traffic.activity)(), now);
+        let activity = (traffic.activity)();
+        let is_excused = patience.excuses(activity, now);
 
-        match self.judge_by_requests(traffic, check).await {
-            Verdict::Counts(_) if is_excused => Verdict::Undecided,
-            verdict => verdict,
-        }
+        let verdict = self.judge_by_requests(traffic, check).await;
+        let counts = matches!(verdict, Verdict::Counts(_));
+        self.awaits_exec = counts && activity.has_exec;
+        if counts && is_excused { Verdict::Undecided } else { verdict }
     }
 
     async fn judge_by_requests<F>(&mut self, traffic: &Traffic, check: impl FnOnce(Duration) -> F) -> Verdict

@@ -1,6 +1,7 @@
 //! Schedules health checks: every 100 ms or `start_interval` until the first success, then at the configured interval.
 //! A separate liveness check, if any, starts after that success.
 
+use super::activity::ExecNotice;
 use super::busy::{Timeouts, Traffic, Verdict};
 use super::track::Seen;
 use super::{Answer, Containers, visitor};
@@ -92,6 +93,7 @@ pub(crate) async fn run_with_traffic<C: Containers>(
         // A command runs in the container, so its own work would be an excuse.
         let is_command = matches!(probe.health.check, Check::Command { .. });
         let mut timeouts = Timeouts::new(traffic.as_ref(), !is_command);
+        let mut notice = ExecNotice::default();
         if let Some(interval) = probe.health.start_interval.filter(|_| !proved) {
             tokio::time::sleep(interval).await;
         }
@@ -109,6 +111,8 @@ pub(crate) async fn run_with_traffic<C: Containers>(
                 true => timeouts.judge(&answer, |timeout| long_check(&probe.health, timeout)).await,
                 false => Verdict::Counts(1),
             };
+            // With a liveness probe, this one restarts nothing.
+            notice.update(timeouts.awaits_exec && probe.liveness.is_none(), &report);
             let answers = match (verdict, answer) {
                 (Verdict::Counts(times), answer) => vec![answer; times],
                 (_, Answer::Timeout(reason)) => vec![Answer::Busy(reason)],
@@ -128,6 +132,7 @@ pub(crate) async fn run_with_traffic<C: Containers>(
         is_up.notified().await;
         // Its owner wants an endless loop to be restarted quickly.
         let mut timeouts = Timeouts::new(traffic.as_ref(), false);
+        let mut notice = ExecNotice::default();
         loop {
             let answer = run_check(&*containers, &probe, liveness).await;
             let answers = match timeouts.judge(&answer, |timeout| long_check(liveness, timeout)).await {
@@ -135,6 +140,7 @@ pub(crate) async fn run_with_traffic<C: Containers>(
                 Verdict::Undecided => Vec::new(),
                 Verdict::Late(answer) => vec![answer],
             };
+            notice.update(timeouts.awaits_exec, &report);
             if !answers.into_iter().map(Seen::Lives).all(&report) {
                 return;
             }

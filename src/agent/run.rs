@@ -332,7 +332,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
             }
             let hangs = async {
                 if let Some(check) = hang_check {
-                    report(Seen::Lives(check.until_hung(&turns).await));
+                    report(Seen::Lives(check.until_hung(&turns, &report).await));
                 }
             };
             tokio::join!(probe::run_with_traffic(containers, probe, traffic, &report), hangs);

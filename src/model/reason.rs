@@ -76,6 +76,8 @@ pub enum Reason {
     RequestsFail,
     /// An instance accepts connections, but answers nothing.
     Hung,
+    /// A hung instance is spared for a user's command. This ends its message.
+    AwaitsExec,
     /// A release fails, but a revert might not help. This begins its deployment's warning.
     Kept,
 }
@@ -83,7 +85,7 @@ pub enum Reason {
 impl Reason {
     pub fn is_in(self, message: &str) -> bool {
         match self {
-            Reason::OutOfMemory => message.ends_with(self.words()),
+            Reason::OutOfMemory | Reason::AwaitsExec => message.ends_with(self.words()),
             _ => message.starts_with(self.words()),
         }
     }
@@ -102,6 +104,9 @@ impl Reason {
             Reason::PageFails => "its front page fails",
             Reason::RequestsFail => "its requests failed after its rollout",
             Reason::Hung => "not responding",
+            Reason::AwaitsExec => {
+                "it does not respond, and is not restarted while a command of `nodectl exec` runs"
+            }
             Reason::Kept => "kept although",
         }
     }

@@ -4,8 +4,9 @@
 //! gets a long check, as in `busy.rs`, which `activity.rs` extends while it works. Its next attempt must answer once
 //! before it can count as hung, so a stalled database causes no restart loop.
 
-use crate::activity::{Patience, QUIET_MIN};
+use crate::activity::{ExecNotice, Patience, QUIET_MIN};
 use crate::probe::Probe;
+use crate::track::Seen;
 use crate::{Answer, Containers, Gate, busy, requests};
 use nodectl_base::clock;
 use nodectl_model::app::front_page::FrontPage;
@@ -91,7 +92,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
     }
 
     /// Returns the failure for which the instance must be restarted.
-    pub async fn until_hung(&self, turns: &RestartTurns) -> Answer {
+    pub async fn until_hung(&self, turns: &RestartTurns, report: &(impl Fn(Seen) -> bool + Sync)) -> Answer {
         let mut checked = None;
         loop {
             let silence = self.until_silent(checked).await;
@@ -105,7 +106,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
             let request =
                 Box::pin(self.containers.request_page(self.instance, self.attempt, self.address, &self.page));
             let is_hung = async {
-                self.until_idle(began).await;
+                self.until_idle(began, report).await;
                 turns.wait(self.timing.restart_gap).await;
                 !self.was_active(silence, began).await
             };
@@ -116,6 +117,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
                     return Answer::Failed(format!("{}: it answered no request for {seconds} s", Reason::Hung));
                 }
             }
+            report(Seen::AwaitsExec(false));
         }
     }
 
@@ -142,7 +144,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
     }
 
     /// Waits for the end of the long check that `began`, and then for as long as the instance has an excuse.
-    async fn until_idle(&self, began: Instant) {
+    async fn until_idle(&self, began: Instant, report: &(impl Fn(Seen) -> bool + Sync)) {
         let Timing { poll_interval, request_timeout, long_check, .. } = self.timing;
         let mut patience =
             Patience::new(request_timeout, began.checked_sub(request_timeout).unwrap_or(began));
@@ -154,6 +156,7 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
         sleep(poll_interval).await;
         let mut earlier = self.containers.activity(self.instance, self.attempt);
         let mut read_at = Instant::now();
+        let mut notice = ExecNotice::default();
         patience.excuses(earlier, read_at);
         loop {
             sleep(step).await;
@@ -169,7 +172,9 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
                 patience.overlook(earlier, latest);
             }
 
-            if !patience.excuses(latest, read_at) && began.elapsed() >= long_check {
+            let is_due = began.elapsed() >= long_check;
+            notice.update(is_due && latest.has_exec, report);
+            if !patience.excuses(latest, read_at) && is_due {
                 return;
             }
             earlier = latest;

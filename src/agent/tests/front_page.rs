@@ -144,10 +144,14 @@ fn hang_check(server: &Arc<Server>, slot: u32) -> HangCheck<Server, Server> {
 
 /// Runs the check with periods of a millisecond.
 async fn until_hung(server: &Arc<Server>, turns: &RestartTurns, restart_gap: Duration) -> Answer {
+    quick_hang_check(server, restart_gap).until_hung(turns, &|_| true).await
+}
+
+fn quick_hang_check(server: &Arc<Server>, restart_gap: Duration) -> HangCheck<Server, Server> {
     let period = Duration::from_millis(1);
     let mut check = hang_check(server, 1);
     check.timing = Timing { poll_interval: period, request_timeout: period, long_check: period, restart_gap };
-    check.until_hung(turns).await
+    check
 }
 
 #[tokio::test]
@@ -199,6 +203,32 @@ async fn busy_instance_is_not_restarted() {
 }
 
 #[tokio::test]
+async fn hung_instance_says_that_it_waits_for_an_exec() {
+    let server = Arc::new(Server { has_exec: true, ..Server::default() });
+    let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
+    let report = |seen: Seen| sender.send(seen).is_ok();
+    let check = quick_hang_check(&server, Duration::ZERO);
+    let turns = RestartTurns::default();
+    let notice = tokio::select! {
+        failure = check.until_hung(&turns, &report) => panic!("restarted: {failure:?}"),
+        notice = reports.recv() => notice.unwrap(),
+    };
+
+    let mut story = Story::serving();
+    story.bring_up();
+    assert!(story.see(notice));
+    story.see(Seen::Probed(Answer::Well));
+    assert!(story.observed().ready);
+    assert_eq!(
+        story.observed().message,
+        "it does not respond, and is not restarted while a command of `nodectl exec` runs"
+    );
+
+    assert!(story.see(Seen::AwaitsExec(false)));
+    assert_eq!(story.observed().message, "");
+}
+
+#[tokio::test]
 async fn instances_that_hang_together_restart_in_turn() {
     let server = Arc::default();
     let turns = RestartTurns::default();
@@ -230,6 +260,7 @@ async fn timeouts_of_an_own_check_do_not_count_during_an_exec_or_work() {
         (computing(), false, Verdict::Counts(1)),
         (Server { has_exec: true, ..Server::default() }, false, Verdict::Undecided),
     ] {
+        let has_exec = server.has_exec;
         let server = Arc::new(server);
         let traffic = Traffic::of(&Story::serving().assigned.instances[0], 1, server.clone(), server);
         let mut timeouts = Timeouts::new(traffic.as_ref(), heeds_work);
@@ -237,5 +268,9 @@ async fn timeouts_of_an_own_check_do_not_count_during_an_exec_or_work() {
 
         timeouts.judge(&timeout, |_| std::future::pending()).await;
         assert_eq!(timeouts.judge(&timeout, |_| std::future::pending()).await, expected);
+        assert_eq!(timeouts.awaits_exec, has_exec);
+
+        timeouts.judge(&Answer::Well, |_| std::future::pending()).await;
+        assert!(!timeouts.awaits_exec);
     }
 }

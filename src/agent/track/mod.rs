@@ -71,6 +71,8 @@ pub enum Seen {
     Probed(Answer),
     /// The result of the `liveness` check.
     Lives(Answer),
+    /// Whether only a user's command keeps it from being restarted for a hang.
+    AwaitsExec(bool),
     /// Its uptests have ended.
     Uptested {
         failure: Option<UptestResult>,
@@ -122,6 +124,7 @@ pub struct Track {
     is_resuming: bool,
     /// It is idle until its disk has space.
     is_held: bool,
+    awaits_exec: bool,
 }
 
 impl Track {
@@ -170,6 +173,7 @@ impl Track {
             has_exited: observed.has_exited(),
             is_resuming: was_up,
             is_held: false,
+            awaits_exec: false,
         }
     }
 
@@ -301,6 +305,7 @@ impl Track {
         (self.unwell, self.failed, self.well, self.dead) = (0, 0, 0, 0);
         self.kill_reason = None;
         self.kill_sent = false;
+        self.awaits_exec = false;
         self.uptest_output = None;
 
         if self.uptests != Uptests::Passed {
@@ -369,7 +374,7 @@ impl Track {
     /// Handles an event for the current attempt. Returns `true` if a report is due. Sets the state to
     /// `Killed` when the liveness threshold is reached; the caller performs the kill.
     pub fn see(&mut self, seen: Seen, process: Option<&ProcessSpec>, now: Timestamp) -> bool {
-        let before = (self.state, self.ready, self.message.clone(), self.uptests);
+        let before = (self.state, self.ready, self.reported_message(), self.uptests);
         self.is_hearsay = false;
         match seen {
             Seen::Started { address } => {
@@ -395,13 +400,14 @@ impl Track {
             Seen::Uptested { failure } => self.uptested(failure, now),
             Seen::Probed(answer) => self.probed(answer, process, now),
             Seen::Lives(answer) => self.lives(answer, process),
+            Seen::AwaitsExec(awaits_exec) => self.awaits_exec = awaits_exec,
             Seen::Stopped => {
                 self.finish();
                 return true;
             }
         }
 
-        let changed = before != (self.state, self.ready, self.message.clone(), self.uptests);
+        let changed = before != (self.state, self.ready, self.reported_message(), self.uptests);
         if changed {
             self.step += 1;
         }
@@ -489,7 +495,7 @@ impl Track {
             ready: self.ready,
             address: self.address,
             last_exit: self.last_exit.clone(),
-            message: self.message.clone(),
+            message: self.reported_message(),
             started_at: self.started_at,
             retry_at,
             failures: self.failures,

@@ -56,6 +56,15 @@ impl Track {
         }
     }
 
+    /// The message, and the reason if a hung instance is spared. An alert looks for that.
+    pub(super) fn reported_message(&self) -> String {
+        if !self.awaits_exec || self.state != State::Up {
+            return self.message.clone();
+        }
+        let separator = if self.message.is_empty() { "" } else { "; " };
+        format!("{}{separator}{}", self.message, Reason::AwaitsExec)
+    }
+
     /// Sets the message, rate-limited: check output may differ every time, and each change is replicated.
     fn set_message(&mut self, reason: &str, now: Timestamp) {
         let is_fresh = self.said_at.is_some_and(|at| now.since(at) < SAID_FOR);

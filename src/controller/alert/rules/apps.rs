@@ -76,7 +76,8 @@ impl AppRules<'_> {
         let is_done = |it: &&Instance| it.observed.has_completed() || it.observed.is_between_runs();
         let completed = instances().filter(is_done).count();
         let wanted = self.required(process)?.saturating_sub(completed as u32);
-        let ready = instances().filter(|instance| state.serves(instance)).count();
+        let is_hung = |instance: &Instance| Reason::AwaitsExec.is_in(&instance.observed.message);
+        let ready = instances().filter(|instance| state.serves(instance) && !is_hung(instance)).count();
         if ready >= wanted as usize {
             return None;
         }
@@ -87,7 +88,7 @@ impl AppRules<'_> {
             Alert::new(TOO_FEW_REPLICAS, Some(&self.app.key), &subject, &summary).critical(ready == 0);
         let is_failing = |instance: &&Instance| {
             let is_unready = instance.observed.phase == Phase::Running && !instance.observed.ready;
-            (is_unready || instance.observed.phase == Phase::Backoff)
+            (is_unready || is_hung(instance) || instance.observed.phase == Phase::Backoff)
                 && !instance.observed.has_completed()
                 && self.outages.of_node(instance.node).is_none()
         };

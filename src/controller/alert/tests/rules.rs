@@ -17,6 +17,24 @@ fn first_instance(cluster: &Cluster, app: &str) -> InstanceId {
 }
 
 #[test]
+fn hung_instance_that_waits_for_an_exec_counts_as_missing() {
+    const HUNG: &str = "it does not respond, and is not restarted while a command of `nodectl exec` runs";
+
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "count = 1");
+    let instance = first_instance(&cluster, "shop");
+    cluster.world.report(instance, |seen| seen.message = "GET / reports that it is degraded".into());
+    assert_eq!(cluster.run(10 * MINUTE), NOTHING);
+
+    cluster.world.report(instance, |seen| seen.message = HUNG.into());
+    assert_eq!(cluster.run(10 * MINUTE), ["ops firing too-few-replicas shop/web"]);
+    assert!(cluster.observe()[0].alert.details.contains(HUNG));
+
+    cluster.world.report(instance, |seen| seen.message.clear());
+    assert_eq!(cluster.run(15), ["ops resolved too-few-replicas shop/web"]);
+}
+
+#[test]
 fn too_few_replicas_fires_only_after_its_delay() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "count = 2");
