@@ -111,6 +111,7 @@ pub(super) fn instance(instance: &v1::Instance, node: Option<&v1::Node>) -> Stat
                 _ => (Tone::Failed, "exited"),
             }
         }
+        Phase::Backoff if observed.has_finished_run() => (Tone::Changing, "restarting"),
         Phase::Backoff => (Tone::Failed, "backoff"),
         Phase::Running if observed.ready && observed.message.is_empty() => (Tone::Ready, "ready"),
         Phase::Running if observed.ready => (Tone::Degraded, "degraded"),

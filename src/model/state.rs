@@ -19,7 +19,7 @@ use super::command::ImageRecord;
 use super::database::Database;
 use super::idempotency::Caller;
 use super::ids::{AppKey, DeploymentId, Digest, InstanceId, NodeId, ProcessKey, ReleaseNumber, TenantName};
-use super::instance::{Instance, Phase};
+use super::instance::{Desired, Instance, Phase};
 use super::planted::{Bug, is_planted};
 use super::resources::Resources;
 use super::time::Timestamp;
@@ -131,6 +131,16 @@ impl ClusterState {
     pub fn serves(&self, instance: &Instance) -> bool {
         instance.is_ready()
             && self.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up)
+    }
+
+    /// Whether reports count the instance as ready: it [serves](Self::serves), or is a worker between two runs.
+    pub fn counts_as_ready(&self, instance: &Instance) -> bool {
+        let process = || self.release(&instance.app, instance.release)?.spec.processes.get(&instance.process);
+        let is_between_runs = instance.desired == Desired::Run
+            && instance.observed.is_between_runs()
+            && process().is_some_and(|process| process.port.is_none())
+            && self.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up);
+        is_between_runs || self.serves(instance)
     }
 
     /// The instances that differ between the two states. A changed instance yields both versions.

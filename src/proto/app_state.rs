@@ -1,6 +1,7 @@
 //! The word for an app's state. A server derives it before it shortens a reply, and all clients show that word.
 
-use crate::v1::{AppStatus, DeploymentStatus};
+use crate::v1::exit::Exit;
+use crate::v1::{AppStatus, DeploymentStatus, Observed};
 
 impl AppStatus {
     /// The server's word, or the derived one before [`Self::update_state`].
@@ -53,6 +54,14 @@ impl AppStatus {
             _ if ready < wanted => "degraded",
             _ => "running",
         }
+    }
+}
+
+impl Observed {
+    /// Whether its last attempt did some work and exited with 0, as a queue worker may. Its restart is no failure.
+    pub fn has_finished_run(&self) -> bool {
+        let has_succeeded = self.last_exit.as_ref().is_some_and(|it| it.exit == Some(Exit::Code(0)));
+        has_succeeded && self.failures == 0 && self.message.is_empty()
     }
 }
 

@@ -83,6 +83,7 @@ pub fn instance_state(instance: &v1::Instance) -> (&'static str, Tone) {
         Ok(v1::Phase::Running) => ("not ready", Tone::Warn),
         _ if has_exited(observed) && observed.failures == 0 => ("completed", Tone::Good),
         _ if has_exited(observed) => ("exited", Tone::Bad),
+        Ok(v1::Phase::Backoff) if observed.has_finished_run() => ("restarting", Tone::Good),
         Ok(v1::Phase::Backoff) => ("backoff", Tone::Bad),
         _ => (phase(observed.phase), Tone::Warn),
     }

@@ -40,6 +40,6 @@ fn stays_down(state: &ClusterState, lost: &Instance, now: Timestamp) -> bool {
 
     let mut instances = state.instances_of(&lost.app).filter(|it| it.process == lost.process);
     !lost.observed.has_completed()
-        && !instances.any(|it| state.serves(it) || is_starting(it))
+        && !instances.any(|it| state.counts_as_ready(it) || is_starting(it))
         && nodectl_scheduler::explain::wanted(state, app, &lost.process) > 0
 }

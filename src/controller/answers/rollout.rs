@@ -197,6 +197,7 @@ fn is_down(state: &ClusterState, key: &AppKey) -> bool {
     };
     let wanted =
         || state.instances_of(key).filter(|it| it.desired == Desired::Run && !it.observed.has_completed());
-    let serving: BTreeSet<_> = wanted().filter(|it| state.serves(it)).map(|it| &it.process).collect();
+    let serving: BTreeSet<_> =
+        wanted().filter(|it| state.counts_as_ready(it)).map(|it| &it.process).collect();
     app.stopped || wanted().any(|it| Some(it.release) == app.serving && !serving.contains(&it.process))
 }

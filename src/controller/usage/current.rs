@@ -118,7 +118,8 @@ impl<'a> AppSamples<'a> {
         let usage = |name: &ProcessName| {
             let autoscaled =
                 state.autoscaled_process(&ProcessKey { app: app.key.clone(), process: name.clone() });
-            let ready = self.instances.iter().filter(|(i, _)| i.process == *name && state.serves(i)).count();
+            let ready =
+                self.instances.iter().filter(|(i, _)| i.process == *name && state.counts_as_ready(i)).count();
             v1::ProcessUsage {
                 process: name.to_string(),
                 figures: Some(self.metrics(Some(name), None)),

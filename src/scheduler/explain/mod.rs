@@ -53,7 +53,7 @@ pub fn totals(state: &ClusterState) -> (u32, u32) {
             processes.filter(|(_, spec)| !spec.once).map(|(name, _)| name).collect();
         for process in lasting {
             let wanted = wanted(state, app, process);
-            let is_well = |i: &Instance| state.serves(i) || i.observed.has_completed();
+            let is_well = |i: &Instance| state.counts_as_ready(i) || i.observed.has_completed();
             let serving =
                 state.instances_of(&app.key).filter(|i| i.process == *process && is_well(i)).count();
             all += wanted;
@@ -276,7 +276,7 @@ impl<'a> Explainer<'a> {
         );
 
         // Serving instances are already covered by the counts.
-        let quiet = |i: &Instance| self.state.serves(i);
+        let quiet = |i: &Instance| self.state.counts_as_ready(i);
         findings.extend(self.standings(key, |i| !quiet(i)));
         Explanation { subject: key.to_string(), findings }
     }
@@ -429,7 +429,7 @@ impl<'a> Explainer<'a> {
 
     fn counts(&self, app: &App, process: &Process<'_>) -> Finding {
         let of_process = self.state.instances_of(&app.key).filter(|i| i.process == *process.name);
-        let ready = of_process.filter(|i| self.state.serves(i)).count() as u32;
+        let ready = of_process.filter(|i| self.state.counts_as_ready(i)).count() as u32;
         Finding::Counts {
             process: process.name.clone(),
             ready,

@@ -73,11 +73,10 @@ impl AppRules<'_> {
     fn too_few_replicas(&self, process: &ProcessName) -> Option<Observation> {
         let state = self.inputs.state;
         let instances = || self.instances.iter().copied().filter(|instance| instance.process == *process);
-        let is_done = |it: &&Instance| it.observed.has_completed() || it.observed.is_between_runs();
-        let completed = instances().filter(is_done).count();
+        let completed = instances().filter(|instance| instance.observed.has_completed()).count();
         let wanted = self.required(process)?.saturating_sub(completed as u32);
         let is_hung = |instance: &Instance| Reason::AwaitsExec.is_in(&instance.observed.message);
-        let ready = instances().filter(|instance| state.serves(instance) && !is_hung(instance)).count();
+        let ready = instances().filter(|it| state.counts_as_ready(it) && !is_hung(it)).count();
         if ready >= wanted as usize {
             return None;
         }

@@ -7,7 +7,7 @@ use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::ids::{Digest, InstanceId, NodeId, ProcessName};
 use nodectl_model::ingress::certificates::{Certificate, manual_key};
-use nodectl_model::instance::Exit;
+use nodectl_model::instance::{Exit, Phase};
 use nodectl_model::resources::Resources;
 use nodectl_scheduler::testing::key;
 use std::time::{Duration, Instant};
@@ -32,6 +32,29 @@ fn hung_instance_that_waits_for_an_exec_counts_as_missing() {
 
     cluster.world.report(instance, |seen| seen.message.clear());
     assert_eq!(cluster.run(15), ["ops resolved too-few-replicas shop/web"]);
+}
+
+#[test]
+fn worker_counts_as_ready_between_two_runs() {
+    for (process, failures, expected_ready) in [("worker", 0, 2), ("worker", 1, 1), ("web", 0, 1)] {
+        let mut cluster = Cluster::new();
+        cluster.deploy("shop", "count = 1\n[process.worker]\ncommand = 'work'");
+        let instance = cluster.world.state.instances().find(|it| it.process.as_str() == process).unwrap().id;
+        cluster.world.report(instance, |seen| {
+            seen.phase = Phase::Backoff;
+            seen.ready = false;
+            seen.last_exit = Some(Exit::Code(0));
+            seen.failures = failures;
+        });
+
+        let totals = nodectl_scheduler::explain::totals(&cluster.world.state);
+        assert_eq!(totals, (2, expected_ready), "{process}, {failures} failures");
+        assert_eq!(
+            cluster.run(10 * MINUTE).is_empty(),
+            expected_ready == 2,
+            "{process}, {failures} failures"
+        );
+    }
 }
 
 #[test]

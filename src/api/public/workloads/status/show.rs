@@ -158,7 +158,8 @@ fn internal(app: &App, spec: &AppSpec) -> Option<v1::InternalStatus> {
 
 fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::ProcessStatus> {
     let status = |(name, spec): (&ProcessName, &ProcessSpec)| {
-        let ready = state.instances_of(&app.key).filter(|i| i.process == *name && state.serves(i)).count();
+        let ready =
+            state.instances_of(&app.key).filter(|i| i.process == *name && state.counts_as_ready(i)).count();
         let completed =
             state.instances_of(&app.key).filter(|i| i.process == *name && i.observed.has_completed());
         let count_from = match (app.scale.contains_key(name), &spec.autoscale) {
