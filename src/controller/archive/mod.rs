@@ -36,7 +36,7 @@ use nodectl_model::database::archive::{self, Archive};
 use nodectl_model::database::members::{FULL_PREFIX, REGROWTH_PREFIX};
 use nodectl_model::database::origin::Purpose;
 use nodectl_model::database::usage::SHORTAGES_PREFIX;
-use nodectl_model::database::{login, parameters, rehearsal};
+use nodectl_model::database::{imports, login, parameters, rehearsal};
 use nodectl_model::event::{EventKind, Fact, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
 use nodectl_proto::v1;
@@ -168,9 +168,15 @@ fn is_source_in_use(state: &ClusterState, id: &str) -> bool {
 fn spent_records(state: &ClusterState) -> Vec<String> {
     let mut keys = Vec::new();
     let ids: BTreeSet<&str> = state.databases.values().map(|database| database.id.as_str()).collect();
-    for prefix in
-        [archive::PREFIX, REGROWTH_PREFIX, FULL_PREFIX, SHORTAGES_PREFIX, login::PREFIX, parameters::PREFIX]
-    {
+    for prefix in [
+        archive::PREFIX,
+        REGROWTH_PREFIX,
+        FULL_PREFIX,
+        SHORTAGES_PREFIX,
+        imports::PREFIX,
+        login::PREFIX,
+        parameters::PREFIX,
+    ] {
         let spent = state.settings_under(prefix).filter(|(id, _)| !ids.contains(id));
         keys.extend(spent.map(|(id, _)| format!("{prefix}{id}")));
     }

@@ -89,6 +89,7 @@ records! {
         pub BACKUP_REPOSITORY: backup::Repository = backup::REPOSITORIES;
         pub DATABASE_ARCHIVE: database::archive::Archive = database::archive::PREFIX;
         pub DATABASE_FULL_MEMBERS: Vec<u32> = database::members::FULL_PREFIX;
+        pub(crate) DATABASE_IMPORTED_OVER: crate::ids::AppName = database::imports::PREFIX;
         pub DATABASE_REGROWTH: u32 = database::members::REGROWTH_PREFIX;
         pub DATABASE_REHEARSAL: database::rehearsal::Rehearsal = database::rehearsal::PREFIX;
         pub DATABASE_SHORTAGES: BTreeSet<database::usage::Shortage> = database::usage::SHORTAGES_PREFIX;

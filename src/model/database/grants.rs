@@ -32,7 +32,7 @@ impl ClusterState {
         self.operations().into_iter().find(has_made_it)?.changed_database()
     }
 
-    fn own_users(&self, key: &AppKey) -> Option<Vec<AppKey>> {
+    pub(super) fn own_users(&self, key: &AppKey) -> Option<Vec<AppKey>> {
         let database = self.database(key)?;
         if !self.caller_policy(key).allowed.is_empty() {
             return None;

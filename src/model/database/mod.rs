@@ -13,6 +13,7 @@ pub mod failover;
 mod grants;
 mod guard;
 pub mod image;
+pub mod imports;
 pub mod layout;
 pub mod login;
 pub mod manifest;

@@ -5,11 +5,13 @@
 //! ```
 //! The database serves until the dump is loaded. The other steps are those of `replacement`.
 
-use super::database_of;
 use super::replacement::copy_settings;
+use super::{database_of, swap};
 use crate::Error;
 use crate::attempt::{Attempt, Progress, waiting};
 use crate::effect::Sql;
+use nodectl_model::command::Action;
+use nodectl_model::database::{Change, imports};
 use nodectl_model::operation::{DatabaseImport, DatabaseReplacement, Plan};
 
 /// A client without a session for this long has gone, or its dump has failed.
@@ -42,6 +44,31 @@ pub(super) fn await_dump(attempt: &mut Attempt, plan: DatabaseReplacement) -> Re
     let import = Some(DatabaseImport { seen_at_ms: Some(seen_at_ms), ..import });
     attempt.save_plan(Plan::DatabaseReplacement(DatabaseReplacement { import, ..plan }))?;
     waiting("loading the dump")
+}
+
+/// Starts the previous data, and moves that of older imports to the trash.
+pub(super) fn keep_previous(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress, Error> {
+    let progress = swap::start_previous(attempt, plan)?;
+    let Ok(previous) = database_of(attempt, &plan.target, &plan.source_id) else { return Ok(progress) };
+    if progress != Progress::Done {
+        return Ok(progress);
+    }
+
+    let replaced = attempt.operation.app_key(&plan.source);
+    attempt.propose(Action::ChangeSettings(vec![imports::record(&previous, &replaced)]))?;
+    for copy in attempt.state.surplus_import_copies(&replaced, &previous) {
+        let key = &copy.key;
+        let removal = Change::Remove.of(key, vec![Action::RemoveApp { app: key.clone(), volumes: true }]);
+        // Another operation may hold the copy. The next import tries again.
+        let note = match attempt.propose(removal) {
+            Ok(()) => format!(
+                "removed {key}, which an earlier import left; `nodectl volume ls --deleted` lists its data for a week"
+            ),
+            Err(error) => format!("warning: could not remove {key}, which an earlier import left: {error}"),
+        };
+        attempt.operation.note(note);
+    }
+    Ok(Progress::Done)
 }
 
 /// The time to record for the client. Fails if it has gone.

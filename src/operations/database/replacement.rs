@@ -85,6 +85,7 @@ pub(crate) fn next(attempt: &mut Attempt, plan: DatabaseReplacement, step: Step)
         Step::StopDatabases => swap::stop(attempt, &plan),
         Step::SwapData => swap::swap(attempt, &plan),
         Step::StartDatabase => swap::start(attempt, &plan),
+        Step::StartPrevious if plan.import.is_some() => import::keep_previous(attempt, &plan),
         Step::StartPrevious => swap::start_previous(attempt, &plan),
         Step::RestartDatabase => swap::restart(attempt, &plan),
         Step::ReopenDatabase => reopen(attempt, &plan),

@@ -54,6 +54,13 @@ fn clean_import_replaces_a_changed_schema_and_is_undone_without_backups() {
         host.ok("db connect main -d queue -c 'drop table jobs'");
         host.ok("db import main all.sql.gz -- --clean");
         assert_eq!(host.ok("db connect main -d queue -Atc 'table jobs'"), "7\n");
+
+        // The undo has left `main-old-2`, which is therefore no import's to remove.
+        let third = host.shell("\"$NODECTL\" db import main old.dump -- --clean 2>&1");
+        let removed = Vec::from_iter(third.lines().filter(|line| line.contains("an earlier import left")));
+        assert_eq!(removed.len(), 1, "{third}");
+        assert_contains(removed[0], "removed main-old, ");
+        host.wait_for("volume ls --deleted", "main-old/");
     });
 }
 
