@@ -130,6 +130,8 @@ fn create(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress,
             return Err(Error::Conflict(format!("{cause}; choose an earlier time with --at")));
         }
         attempt.announce(format!("restoring {name} with all its commits"))?;
+    } else if matches!(restore.backup.point, Point::Fork { .. }) {
+        attempt.announce(format!("restoring {name} from a copy of {}", restore.backup.database))?;
     } else {
         for warning in &restore.warnings {
             attempt.operation.note(warning);

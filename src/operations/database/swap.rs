@@ -66,7 +66,9 @@ pub(super) fn stop(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<
     let target = database_of(attempt, &plan.target, &plan.target_id)?;
     if is_started(&attempt.state, &source.key) {
         let warning = attempt.flush(&source)?;
-        if let Some(warning) = warning {
+        // Data without a backup loses nothing here, since it stays under the other name.
+        let has_backup = attempt.state.database_archive(&source).is_some_and(|it| it.earliest_ms.is_some());
+        if let Some(warning) = warning.filter(|_| has_backup) {
             attempt.operation.note(format!("warning: {warning}"));
         }
         attempt.announce(format!("restarting {} on the new data", plan.source))?;

@@ -48,7 +48,8 @@ fn clean_import_replaces_a_changed_schema_and_is_undone_without_backups() {
         let imported = run_literally(&host, "nodectl db import main old.dump -- --clean");
         assert_eq!(rows(&host, "main"), "1\n");
         assert_eq!(host.ok("db connect main -d queue -Atc 'table jobs'"), "7\n");
-        run_literally(&host, &printed_command(&imported, "db restore"));
+        let undone = run_literally(&host, &printed_command(&imported, "db restore"));
+        assert_contains(&undone, "restoring main from a copy of main-old");
         assert_eq!(rows(&host, "main"), "1\n2\n");
 
         host.ok("db connect main -d queue -c 'drop table jobs'");
