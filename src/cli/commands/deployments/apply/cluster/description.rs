@@ -1,6 +1,7 @@
 //! The tables and keys of the cluster file. A test holds `docs/schemas/nodectl-cluster.json` to them.
 
 use super::values::{Cpu, Joined, Period, Size, Text};
+use nodectl_model::backup::Store;
 use nodectl_model::database::Engine;
 use nodectl_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -57,6 +58,16 @@ pub struct Backups {
     pub ca: String,
     pub schedule: Option<String>,
     pub retention: Option<Period>,
+}
+
+impl Backups {
+    /// Whether these are the settings of a cluster that has set none, which a file need not name.
+    pub fn is_implied(&self) -> bool {
+        let implied = Store::built_in(String::new());
+        self.store == implied.url
+            && self.schedule.as_ref() == Some(&implied.schedule)
+            && self.retention.is_some_and(|retention| retention.0 == implied.retention_ms)
+    }
 }
 
 /// `None` is no limit.

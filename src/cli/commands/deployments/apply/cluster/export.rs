@@ -106,7 +106,7 @@ fn describe(observed: &Observed) -> Description {
     let is_whole = observed.is_whole_cluster();
     description.app.retain(|name, app| !is_default(app) && observed.apps[name].release.is_some());
     description.tenant.retain(|name, quota| is_whole && (name != "default" || !is_default(quota)));
-    description.backups = description.backups.filter(|_| is_whole);
+    description.backups = description.backups.filter(|backups| is_whole && !backups.is_implied());
     description.ingress = description.ingress.filter(|options| is_whole && !options.is_empty());
 
     if let Some(options) = description.ingress.as_mut().filter(|options| options.contains_key("acme_eab_kid"))

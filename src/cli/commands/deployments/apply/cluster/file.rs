@@ -5,7 +5,7 @@ use super::values::Period;
 use nodectl_model::app::alert::parse_team;
 use nodectl_model::app::backup::{parse_retention, parse_schedule};
 use nodectl_model::app::config::check_variable;
-use nodectl_model::backup::Store;
+use nodectl_model::backup::{Store, built_in};
 use nodectl_model::database::{Engine, parameters};
 use nodectl_model::ids::AppName;
 use nodectl_model::ingress::options::IngressOption;
@@ -247,14 +247,22 @@ fn check_variables(table: &[&str], variables: &Variables, errors: &mut Errors<'_
 }
 
 fn normalize_backups(backups: &mut Backups, errors: &mut Errors<'_>) {
-    let located = Store::locate(&backups.store, &backups.endpoint, &backups.region, &backups.ca);
+    let mut defaults = Store::default();
+    let has_address = [&backups.endpoint, &backups.region, &backups.ca].iter().any(|text| !text.is_empty());
+    let located = match backups.store.as_str() {
+        built_in::URL if has_address => {
+            Err("endpoint, region and ca apply only to an s3:// store".to_owned())
+        }
+        built_in::URL => Ok(Store::built_in(String::new())),
+        url => Store::locate(url, &backups.endpoint, &backups.region, &backups.ca),
+    };
     if let Some(store) = errors.check(&["backups"], located) {
+        defaults.retention_ms = store.retention_ms;
         backups.store = store.url;
         backups.endpoint = store.endpoint;
         backups.region = store.region;
     }
 
-    let defaults = Store::default();
     let schedule = parse_schedule(backups.schedule.as_deref().unwrap_or(&defaults.schedule));
     backups.schedule = errors.check(&["backups", "schedule"], schedule);
     let retention = *backups.retention.get_or_insert(Period(defaults.retention_ms));

@@ -121,6 +121,16 @@ mod tests {
     }
 
     #[test]
+    fn built_in_store_has_its_own_default_retention() {
+        let backups = |text: &str| read(text).wanted.backups.unwrap();
+
+        assert_eq!(backups("backups.store = 'built-in'").retention.map(String::from).as_deref(), Some("7d"));
+        assert!(backups("backups.store = 'built-in'").is_implied());
+        assert!(!backups("backups = { store = 'built-in', schedule = 'hourly' }").is_implied());
+        assert!(!backups("backups = { store = '/a', retention = '7d' }").is_implied());
+    }
+
+    #[test]
     fn shorter_retention_must_be_written() {
         let observed = cluster("backups = { store = '/a', retention = '365d' }");
         let errors = check(&read("backups.store = '/a'"), &[], &observed);

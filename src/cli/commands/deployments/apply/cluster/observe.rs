@@ -252,9 +252,7 @@ impl Observed {
         let mut backups = v1::backups_client::BackupsClient::new(client.channel().await?);
         let reply = backups.get_store(request(v1::GetBackupStoreRequest {})).await;
         let view = self.permitted("backups", reply)?;
-        // The built-in store is the default, which a file need not name.
-        let is_set = view.is_on && view.url != nodectl_model::backup::built_in::URL;
-        self.actual.backups = is_set.then_some(Backups {
+        self.actual.backups = view.is_on.then_some(Backups {
             store: view.url,
             endpoint: view.endpoint,
             region: view.region,

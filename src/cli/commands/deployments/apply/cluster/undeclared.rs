@@ -1,6 +1,7 @@
 //! Finds the settings that change what the cluster does although the directory does not declare them. Pure.
 
 use super::description::{App, Description, is_default};
+use nodectl_model::backup::built_in;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
 
@@ -57,8 +58,14 @@ pub fn of_cluster(actual: &Description, variants: &[&Description]) -> Vec<Settin
             add(&format!("ingress.{key}"), format!("ingress unset {}", key.replace('_', "-")));
         }
     }
-    if actual.backups.is_some() && variants.iter().all(|tables| tables.backups.is_none()) {
-        add("the backup store", "backups off".to_owned());
+    if let Some(backups) = actual.backups.as_ref().filter(|backups| !backups.is_implied())
+        && variants.iter().all(|tables| tables.backups.is_none())
+    {
+        if backups.store == built_in::URL {
+            add("the policy of the built-in store", "backups set --schedule daily --retention 7d".to_owned());
+        } else {
+            add("the backup store", "backups off".to_owned());
+        }
     }
     if let Some(quota) = actual.tenant.get("default").filter(|quota| !is_default(*quota))
         && variants.iter().all(|tables| !tables.tenant.contains_key("default"))
@@ -81,6 +88,10 @@ mod tests {
         for (text, command) in [
             ("ingress.trusted_proxies = '10.0.0.0/8'", "ingress unset trusted-proxies"),
             ("backups.store = '/a'", "backups off"),
+            (
+                "backups = { store = 'built-in', retention = '3d' }",
+                "backups set --schedule daily --retention 7d",
+            ),
             ("tenant.default.volume_size = '1GB'", "tenant quota default --volume-size none"),
         ] {
             let actual: Description = toml::from_str(text).unwrap();
