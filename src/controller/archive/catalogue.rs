@@ -5,7 +5,8 @@ use crate::backups::{Access, Runner};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::job::schedule::format_time;
-use nodectl_model::backup::Provenance;
+use nodectl_model::backup::{Provenance, built_in};
+use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::Database;
 use nodectl_model::database::archive::Archive;
 use nodectl_model::database::manifest::Size;
@@ -195,6 +196,14 @@ pub async fn paths(
     paths.sort();
     paths.dedup();
     Ok(paths)
+}
+
+/// Names a node of the built-in store whose archives [`paths`] leaves out, because it is down.
+pub fn absent_holder(state: &ClusterState, now_ms: u64) -> Option<String> {
+    let store = state.backup_store()?;
+    let have_expired = !store.is_built_in() && now_ms >= store.set_at_ms + built_in::RETENTION_MS;
+    let node = state.backup_holders().find(|node| node.status != NodeStatus::Up && !have_expired)?;
+    Some(format!("node {} is down, and may have more backups", node.name))
 }
 
 /// The archives in a database's directory, oldest first.

@@ -10,6 +10,7 @@ use nodectl_model::command::Action;
 use nodectl_model::database::archive::Archive;
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1::backup_job::Operation as Request;
+use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::database_job::Work;
 use nodectl_proto::v1::{self, BackupJobFailure};
 use std::time::Duration;
@@ -132,7 +133,16 @@ impl Archiver {
         let subject = (key.clone(), state.database(key).map(|it| it.id.clone()).unwrap_or_default());
 
         let paths = catalogue::paths(&access, &*self.runner, &state.archive_directory(key)).await?;
-        warnings.extend(paths.is_empty().then(|| format!("database {key} has no backup")));
+        let absent = catalogue::absent_holder(&state, self.store.now().unix_ms);
+        let current = state.database(key).and_then(|database| state.database_archive(database));
+        let lacks_current =
+            paths.is_empty() || current.is_some_and(|it| it.base.is_some() && !paths.contains(&it.path));
+        match absent {
+            Some(cause) if lacks_current => return Err(BackupJobFailure::new(Kind::Unreachable, cause)),
+            Some(cause) => warnings.push(cause),
+            None if paths.is_empty() => warnings.push(format!("database {key} has no backup")),
+            None => {}
+        }
 
         let mut damage = None;
         for path in paths {

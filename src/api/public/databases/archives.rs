@@ -176,9 +176,19 @@ impl Api {
         if let Some(archiver) = self.archiver().filter(|_| has_hole) {
             Box::pin(archiver.report_holes(key)).await.map_err(store_fault)?;
         }
-        let down = state.backup_holders().find(|it| access.store.is_built_in() && it.down_since.is_some());
-        let down = down.map(|node| format!("node {} is down, and may have more backups", node.name));
-        Ok(Archives { surveys, problem: flushed.and_then(Result::err).or(down) })
+        let absent = self.absent_holder(state).filter(|_| access.store.is_built_in());
+        Ok(Archives { surveys, problem: flushed.and_then(Result::err).or(absent) })
+    }
+
+    fn absent_holder(&self, state: &ClusterState) -> Option<String> {
+        catalogue::absent_holder(state, self.store.now().unix_ms)
+    }
+
+    fn no_backups(&self, state: &ClusterState, key: &AppKey) -> Fault {
+        Fault::NotFound(match self.absent_holder(state) {
+            Some(cause) => format!("there is no database {key}, and no backup of one within reach: {cause}"),
+            None => format!("there is no database {key}, and no backup of one: see `nodectl db backups`"),
+        })
     }
 
     /// Puts the name's archives in earlier buckets and directories before `surveys`. Such a store may be gone by now.
@@ -234,6 +244,8 @@ impl Api {
                 paths.iter().filter_map(|path| state.archive_owner(path)).collect();
             reply.names =
                 owners.iter().filter(|key| auth::sees_app(key)).map(|key| key.app.to_string()).collect();
+            reply.problem =
+                self.absent_holder(&state).filter(|_| request.source.is_empty()).unwrap_or_default();
             return Ok(reply);
         }
 
@@ -244,7 +256,7 @@ impl Api {
             self.add_earlier_archives(&state, &key, &mut surveys).await;
         }
         if surveys.is_empty() && state.database(&key).is_none() {
-            return Err(no_backups(&key));
+            return Err(self.no_backups(&state, &key));
         }
 
         let loss = catalogue::choose(&surveys, u64::MAX).ok().and_then(|choice| choice.loss);
@@ -311,12 +323,14 @@ impl Api {
             self.add_earlier_archives(state, original, &mut surveys).await;
         }
         if surveys.is_empty() && state.database(original).is_none() {
-            return Err(no_backups(original));
+            return Err(self.no_backups(state, original));
         }
         let chosen = catalogue::choose(&surveys, at_ms.unwrap_or(u64::MAX));
         let cause = problem.as_ref().map(|problem| format!(" ({problem})")).unwrap_or_default();
-        let Choice { survey, as_of_ms, loss } =
-            chosen.map_err(|reason| Fault::NotFound(format!("database {original} {reason}{cause}")))?;
+        let Choice { survey, as_of_ms, loss } = chosen.map_err(|reason| {
+            let cause = self.absent_holder(state).map_or_else(|| cause.clone(), |it| format!(" ({it})"));
+            Fault::NotFound(format!("database {original} {reason}{cause}"))
+        })?;
 
         if let Some(loss) = &loss {
             check_loss_is_accepted(state, original, loss, request.accept_data_loss)?;
@@ -363,9 +377,15 @@ impl Api {
             return Err(Fault::Conflict(format!("database {name} needs these backups: remove it first")));
         }
 
+        if let Some(cause) = self.absent_holder(&state) {
+            return Err(Fault::Conflict(format!(
+                "{cause}: try again when it is up, or after `nodectl node rm`"
+            )));
+        }
+
         let Archives { surveys, .. } = self.read_archives(&state, &key).await?;
         if surveys.is_empty() {
-            return Err(no_backups(&key));
+            return Err(self.no_backups(&state, &key));
         }
         let access = self.open_backup_store(&state)?;
         forecast::add_effects([format!("Deletes all backups of database {key} for good.")]);
@@ -533,10 +553,6 @@ pub(crate) fn with_choices(new: NewDatabase, request: &v1::CopyDatabaseRequest) 
         cpu_milli: request.cpu_milli.or(new.cpu_milli),
         ..new
     }
-}
-
-fn no_backups(key: &AppKey) -> Fault {
-    Fault::NotFound(format!("there is no database {key}, and no backup of one: see `nodectl db backups`"))
 }
 
 fn store_fault(failure: v1::BackupJobFailure) -> Fault {

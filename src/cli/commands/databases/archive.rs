@@ -209,6 +209,10 @@ pub async fn backups(args: BackupsArguments, client: &Client) -> anyhow::Result<
     let message = ListDatabaseArchivesRequest { tenant: String::new(), name: name.clone(), source };
     let reply = service(client).await?.list(request_within(message, DEPLOY_WITHIN)).await;
     let reply = reply.map_err(from_status)?.into_inner();
+    if !reply.problem.is_empty() && !out.is_json() {
+        out.note(format!("warning: {}", plain(&reply.problem)));
+    }
+
     match (name.is_empty(), out.is_json()) {
         (true, true) => out.json(&json!({ "databases": reply.names })),
         (true, false) if reply.names.is_empty() => out.line("no Postgres database has backups"),
@@ -237,9 +241,6 @@ async fn delete(out: &Out, client: &Client, name: String, is_confirmed: bool) ->
 }
 
 fn show(out: &Out, name: &str, reply: &ListDatabaseArchivesReply) -> anyhow::Result<()> {
-    if !reply.problem.is_empty() {
-        out.note(format!("warning: {}", plain(&reply.problem)));
-    }
     if reply.windows.is_empty() {
         return out.line(format!("{name} has no backup yet"));
     }

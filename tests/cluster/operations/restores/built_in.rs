@@ -111,6 +111,29 @@ fn three_nodes_get_a_file_and_a_table_back_and_outlive_the_node_with_the_data() 
 }
 
 #[test]
+#[ignore = "long: just test-full"]
+fn worker_holds_the_backups_and_is_named_while_it_is_down() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let server = lab.init("");
+        let worker = lab.join(2, &server, "--worker");
+        server.ok("node cordon m2");
+        server.ok(&format!("image load {}", image.display()));
+        server.ok(&format!("db add postgres main --image {TAG} --memory 128MB --members 1"));
+        await_backup(&server, "main");
+        server.ok("db rm main --yes");
+        assert!(has_backup_files(&worker, "databases"));
+        server.wait_for("db backups", "main");
+
+        drop(worker);
+        server.wait_for("node ls", "down");
+        for command in ["db backups main", "db restore main --name rescue"] {
+            assert_contains(&server.fails(command), "node m2 is down");
+        }
+    });
+}
+
+#[test]
 fn full_store_alerts_keeps_the_newest_backup_and_leaves_the_app_its_disk() {
     with_lab(|lab| {
         let mut host = lab.boot(1);
