@@ -36,8 +36,8 @@ pub use answer::Answer;
 pub use run::{Agent, Config, acted, spawn};
 
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
-use nodectl_model::app::layer_files::KeptLayer;
 use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::app::volume::layer_files::KeptLayer;
 use nodectl_model::app::{Health, StopPolicy};
 use nodectl_model::command::Report;
 use nodectl_model::ids::{InstanceId, ProcessKey};

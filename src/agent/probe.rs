@@ -184,8 +184,8 @@ mod tests {
     use super::*;
     use nodectl_model::app::StopPolicy;
     use nodectl_model::app::front_page::{FrontPage, PageOutcome};
-    use nodectl_model::app::layer_files::KeptLayer;
     use nodectl_model::app::uptest::UptestResult;
+    use nodectl_model::app::volume::layer_files::KeptLayer;
     use nodectl_runtime::network::incoming::Incoming;
     use std::net::IpAddr;
     use std::time::Instant;

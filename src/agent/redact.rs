@@ -2,7 +2,7 @@
 //! status output. The usual case is a password in the URL of an unreachable database.
 
 use super::containers::Given;
-use nodectl_model::app::passwords::url_password;
+use nodectl_model::app::secret::passwords::url_password;
 use zeroize::Zeroizing;
 
 /// Shorter values would match almost any text.

@@ -15,7 +15,7 @@ mod tests;
 use super::Containers;
 use super::containers::Host;
 use nodectl_base::clock;
-use nodectl_model::app::trash::RETENTION;
+use nodectl_model::app::volume::trash::RETENTION;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord, missing_message};
 use nodectl_model::ids::NodeId;
 use nodectl_model::project::{Assignment, Assignments};

@@ -3,7 +3,7 @@
 use crate::store::Store;
 use nodectl_base::background;
 use nodectl_base::fair_queue::{Limits, Owner};
-use nodectl_model::app::drill::{Drill, DrillTarget};
+use nodectl_model::app::backup::drill::{Drill, DrillTarget};
 use nodectl_model::command::Action;
 use std::sync::Arc;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::key_rotation::{
+use nodectl_model::cluster::keys::key_rotation::{
     Certificate, KeyChange, KeyRotation, LISTED_MAX, LeaderFacts, Phase, Step, Successor,
 };
 use nodectl_model::cluster::node::NodeStatus;

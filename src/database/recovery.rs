@@ -5,10 +5,10 @@
 use crate::control::Control;
 use crate::layout::{Layout, remove, sync_dir};
 use crate::{Error, confine, file_error, log, parameters, program, saved_settings};
-use nodectl_model::database::login;
 use nodectl_model::database::manifest::CONFINED_VARIABLE;
 use nodectl_model::database::origin::{RECOVERY_FILE, Recovery};
-use nodectl_model::database::revoked;
+use nodectl_model::database::users::login;
+use nodectl_model::database::users::revoked;
 use rustix::process::Signal;
 use std::fs;
 use std::io::ErrorKind;

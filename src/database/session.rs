@@ -11,7 +11,8 @@ use nodectl_model::database::manifest::{
 use nodectl_model::database::parameters::{Values, differing};
 use nodectl_model::database::protocol::{Fork, Lsn};
 use nodectl_model::database::usage::Usage;
-use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, REPLICATION_USER, SUPERUSER, login, users};
+use nodectl_model::database::users::{self, login};
+use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, REPLICATION_USER, SUPERUSER};
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;

@@ -10,7 +10,7 @@ use crate::git::{self, DeployOptions, Fetched, LinkPolicy, Push};
 use crate::{Author, Fault, Store};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::program;
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::forge::{ENDED_PREVIEWS, setting_key};

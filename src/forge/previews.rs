@@ -3,7 +3,7 @@
 use super::records::{self, PREVIEW, Preview, PreviewOptions, Status, Target};
 use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
-use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::app::volume::trash::VolumeChange;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;

@@ -95,7 +95,7 @@ pub struct Observed {
     /// Last lines of the log, kept when an attempt failed.
     pub log_tail: Vec<String>,
     /// The layers of its earlier attempts that the node keeps, and those from which its volumes took files.
-    pub kept_layers: Vec<crate::app::layer_files::KeptLayer>,
+    pub kept_layers: Vec<crate::app::volume::layer_files::KeptLayer>,
 }
 
 impl Observed {

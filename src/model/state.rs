@@ -8,7 +8,7 @@
 
 use super::app::config::{ConfigKey, ConfigRecord};
 use super::app::secret::{DataKey, Secret, SecretId};
-use super::app::trash::DeletedVolume;
+use super::app::volume::trash::DeletedVolume;
 use super::app::volume::{VolumeKey, VolumeRecord};
 use super::app::{App, Deployment, Release};
 use super::audit::AuditLog;
@@ -67,7 +67,7 @@ pub struct ClusterState {
     pub data_key: u64,
     /// The highest version of any removed secret; later secrets continue from it.
     pub secret_floor: u64,
-    /// Cluster-wide records by key; see `cluster/settings.rs`.
+    /// Cluster-wide records by key; see `cluster/settings/mod.rs`.
     pub settings: OrdMap<String, Arc<Setting>>,
     pub images: OrdMap<(TenantName, String), Arc<ImageRecord>>,
     /// Nodes that hold an image durably; see `apply/holders.rs`. No entry is empty.

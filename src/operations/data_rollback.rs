@@ -12,7 +12,7 @@ use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};
 use crate::project_data::{self, swap};
 use crate::{Effect, Error};
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::program;
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::backup::project::{ProjectBackup, Volume};
 use nodectl_model::backup::restore_point::{
     Content, DatabasePoint, JOB_PREFIX, Missing, Occasion, RestorePoint,

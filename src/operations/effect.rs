@@ -5,7 +5,7 @@ use crate::pacer::Pacer;
 use crate::{Error, project_rollout};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
-use nodectl_model::app::standby::Standby;
+use nodectl_model::app::volume::standby::Standby;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::project::{ProjectBackup, Volume};
 use nodectl_model::command::Action;

@@ -1,8 +1,8 @@
 //! Finds the inputs that give a build access to an app's data or services. A plan runs no build that has one, because
 //! build scripts often migrate.
 
-use nodectl_model::app::database_url::database_in;
-use nodectl_model::app::passwords::password_in;
+use nodectl_model::app::secret::database_url::database_in;
+use nodectl_model::app::secret::passwords::password_in;
 use nodectl_model::routes::internal::DOMAIN;
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The upper part of a source directory, as the rules that detect its languages see it.
 
-use super::package::{self, Package};
+use super::languages::package::{self, Package};
 use super::source::read_text;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Finds the projects in a source's subdirectories that may be servers.
 
 use crate::languages::{self, PYTHON};
+use crate::languages::{package, python};
 use crate::listing::{Listing, split};
-use crate::{package, python};
 
 /// Directories whose projects support the app's development.
 const AUXILIARY: [&str; 18] = [

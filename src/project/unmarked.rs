@@ -1,8 +1,9 @@
 //! Source that has no project file at its top: the file that it implies, the site that it holds, or advice.
 
 use super::languages::{self, OTHER_LANGUAGES};
+use super::languages::{package, php};
 use super::listing::Listing;
-use super::{package, php, procfile};
+use super::procfile;
 use regex::Regex;
 
 const SITE_DIRECTORIES: [&str; 4] = ["htdocs", "public", "public_html", "www"];

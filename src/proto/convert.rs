@@ -8,8 +8,8 @@
 //! start with `app.rs`.
 
 mod app;
-mod audit;
 mod change;
+pub mod cluster;
 mod command;
 mod config;
 mod database;
@@ -17,22 +17,16 @@ mod edit;
 mod event;
 mod front_page;
 mod instance;
-mod keys;
 mod layer_files;
-pub mod maintenance;
-pub mod members;
 mod network;
-mod node;
 mod outcome;
 mod outside;
 mod placement;
 pub mod routes;
 mod scheduling;
 pub mod secret;
-pub mod settings;
 mod spec;
 mod stack;
-pub mod tenant;
 #[cfg(test)]
 mod tests;
 mod trash;

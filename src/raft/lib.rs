@@ -14,39 +14,30 @@
 //! corruption checks.
 
 mod batch;
-mod disk;
-mod envelope;
 mod error;
 mod forward;
 mod handle;
 mod hub;
 mod leader_monitor;
-mod log;
 mod machine;
-mod metadata_store;
 mod network;
 mod offline;
 mod open;
 mod pace;
-mod parts;
 mod propose;
 mod reads;
-mod recover;
 mod serve;
 mod silent_leader;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
-mod snapshot;
-mod snapshot_store;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod timers;
 pub mod transitions;
 mod types;
 mod wal;
-mod watermark;
-mod writer;
 
 pub use error::{Error, ProposeError, ReadError, is_full};
 pub use handle::{Handle, Leadership, Metrics};
@@ -55,7 +46,7 @@ pub use offline::{After, Seed, Survivor, examine, seed};
 pub use open::open;
 pub use propose::COMMAND_BYTES_MAX;
 pub use serve::Service;
-pub use snapshot::{read_view, write_view};
+pub use storage::snapshot::{read_view, write_view};
 pub use types::Member;
 
 use nodectl_pki::mesh::Dialer;

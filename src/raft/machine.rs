@@ -1,10 +1,10 @@
 //! openraft's state machine: applies committed entries to the `ClusterState`, and takes and
 //! installs snapshots. It lives in memory; a restart reads the last snapshot and the log.
 
-use super::envelope::Fault;
 use super::hub::Hub;
-use super::snapshot::{self, Applied, SnapshotFile};
-use super::snapshot_store::Snapshots;
+use super::storage::envelope::Fault;
+use super::storage::snapshot::{self, Applied, SnapshotFile};
+use super::storage::snapshot_store::Snapshots;
 use super::transitions::Transition;
 use super::types::{Encoded, Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use futures_util::{Stream, StreamExt};

@@ -1,7 +1,7 @@
 //! Sends openraft's requests to other servers over the `Raft` service. The server side is in
 //! `serve.rs`.
 
-use super::snapshot::SnapshotFile;
+use super::storage::snapshot::SnapshotFile;
 use super::types::{
     LogId, Member, TypeConfig, Vote, append_to_wire, log_id_to_wire, optional_log_id,
     stored_membership_to_wire, vote_from_wire, vote_to_wire,

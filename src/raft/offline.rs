@@ -1,13 +1,13 @@
 //! Reads a stopped store and creates a new one from a state, for recovery and restore.
 
 use super::Config;
-use super::disk::{Disk, Name, Op};
-use super::envelope::{Kind, seal};
 use super::error::Error;
 use super::hub::View;
 use super::open::{Store, finish, open_store};
-use super::parts::{Opened, Parts};
-use super::snapshot::{self, Applied};
+use super::storage::disk::{Disk, Name, Op};
+use super::storage::envelope::{Kind, seal};
+use super::storage::parts::{Opened, Parts};
+use super::storage::snapshot::{self, Applied};
 use super::types::{
     LeaderId, LogId, Member, Membership, StoredMembership, Vote, log_id_to_wire, open_entry, vote_to_wire,
 };

@@ -12,21 +12,21 @@
 //! ```
 
 use super::Config;
-use super::disk::{Disk, Op};
-use super::envelope::Fault;
 use super::error::Error;
 use super::handle::{Handle, Setting, StoreResources};
 use super::hub::Hub;
-use super::log::LogStore;
 use super::machine::{Machine, SnapshotTrigger};
 use super::network::Network;
-use super::parts::{self, Opened};
-use super::recover::{Recovered, recover};
-use super::snapshot;
-use super::snapshot_store::Snapshots;
+use super::storage::disk::{Disk, Op};
+use super::storage::envelope::Fault;
+use super::storage::log::LogStore;
+use super::storage::parts::{self, Opened};
+use super::storage::recover::{Recovered, recover};
+use super::storage::snapshot;
+use super::storage::snapshot_store::Snapshots;
+use super::storage::watermark::Watermark;
+use super::storage::writer;
 use super::types::TypeConfig;
-use super::watermark::Watermark;
-use super::writer;
 use futures_util::future::BoxFuture;
 use nodectl_base::durable;
 use nodectl_proto::v1;

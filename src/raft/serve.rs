@@ -4,7 +4,7 @@
 use super::handle::Handle;
 use super::network::MESSAGE_BYTES_MAX;
 use super::silent_leader;
-use super::snapshot::SnapshotFile;
+use super::storage::snapshot::SnapshotFile;
 use super::types::{
     SnapshotMeta, TypeConfig, append_from_wire, log_id_to_wire, optional_log_id, stored_membership_from_wire,
     vote_from_wire, vote_to_wire,

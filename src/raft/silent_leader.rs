@@ -15,7 +15,7 @@ use super::network;
 use super::types::{LogId, Vote, log_id_to_wire, vote_to_wire};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nodectl_model::cluster::absence::Contact;
+use nodectl_model::cluster::node::absence::Contact;
 use nodectl_pki::mesh::probe;
 use nodectl_proto::v1;
 use openraft::async_runtime::watch::WatchReceiver;

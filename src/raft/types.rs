@@ -1,7 +1,7 @@
 //! openraft's types as this cluster uses them, and their mapping to the store's messages.
 //! openraft's own types are never serialised: their layout may change with its versions.
 
-use super::envelope::{Fault, Kind, open, seal};
+use super::storage::envelope::{Fault, Kind, open, seal};
 use bytes::Bytes;
 use nodectl_model::command::{Command, Outcome};
 use nodectl_model::time::Timestamp;

@@ -4,8 +4,8 @@
 use nodectl_model::ClusterState;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent, RESCHEDULE_DELAY};
+use nodectl_model::cluster::node::quarantine::Suspects;
 use nodectl_model::cluster::node::{DRAIN_PARALLEL, Node, NodeStatus};
-use nodectl_model::cluster::quarantine::Suspects;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId};
 use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_model::operation::{NodeRestart, Plan, Step};

@@ -3,10 +3,10 @@
 use crate::placement::destination::{self, Purpose};
 use crate::volume_move::group_obstacle;
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::{Kind, program};
 use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, EXCLUSIVE_LIFE};
-use nodectl_model::app::standby::{Phase, Standby, StandbySpec};
-use nodectl_model::app::trash::{DeletedVolume, VolumeChange};
+use nodectl_model::app::volume::copies::{Kind, program};
+use nodectl_model::app::volume::standby::{Phase, Standby, StandbySpec};
+use nodectl_model::app::volume::trash::{DeletedVolume, VolumeChange};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;

@@ -2,9 +2,9 @@
 //! standby's decisions are real. A volume's content is the time of its last write, and commands can arrive late.
 
 use crate::rng::Rng;
-use nodectl_model::app::standby::{Phase, SealedRound, Standby};
-use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::standby::{Phase, SealedRound, Standby};
+use nodectl_model::app::volume::trash::VolumeChange;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingChange;

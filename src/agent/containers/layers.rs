@@ -3,7 +3,7 @@
 use super::{Host, writers::Restraint};
 use crate::layers::{keep_layer, scan};
 use nodectl_base::background;
-use nodectl_model::app::layer_files::{KeptLayer, LayerFiles, NewVolume, is_trash_name};
+use nodectl_model::app::volume::layer_files::{KeptLayer, LayerFiles, NewVolume, is_trash_name};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::{Assignment, Assignments};

@@ -4,7 +4,7 @@
 use super::rules::{SQLITE_HEADER, SQLITE_JOURNAL_SUFFIXES, is_system_file, is_temporary};
 use super::scan::{describe, is_after_start};
 use crate::disk::walk::walk;
-use nodectl_model::app::layer_files::{LayerFiles, is_within};
+use nodectl_model::app::volume::layer_files::{LayerFiles, is_within};
 use nodectl_runtime::layers::Origin;
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -3,7 +3,7 @@
 //! A false warning is worse than none, so a doubtful name counts as generated. Only [`is_temporary`] decides about
 //! deletions.
 
-use nodectl_model::app::layer_files::is_within;
+use nodectl_model::app::volume::layer_files::is_within;
 use std::path::Path;
 
 pub(crate) const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";

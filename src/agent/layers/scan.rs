@@ -3,7 +3,7 @@
 //! The names go to the app's users, so every path is opened below the layer and through no link.
 
 use super::rules::{self, Directory, SQLITE_HEADER};
-use nodectl_model::app::layer_files::{DataPath, LayerFiles, is_within};
+use nodectl_model::app::volume::layer_files::{DataPath, LayerFiles, is_within};
 use nodectl_model::manifest::image_volumes::holds_data;
 use nodectl_runtime::layers::Origin;
 use rustix::fs::{Mode, OFlags, ResolveFlags};

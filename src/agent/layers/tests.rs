@@ -1,7 +1,7 @@
 //! The files that outlast a container, and the order in which disk pressure takes them.
 
 use super::*;
-use nodectl_model::app::layer_files::DataPath;
+use nodectl_model::app::volume::layer_files::DataPath;
 use std::process::Command;
 
 const LATER: Timestamp = Timestamp::from_unix_ms(u64::MAX);

@@ -2,7 +2,7 @@
 
 use super::*;
 use nodectl_model::ClusterState;
-use nodectl_model::app::trash::DeletedVolume;
+use nodectl_model::app::volume::trash::DeletedVolume;
 use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
 use nodectl_model::project::assignments;
 use std::fs;

@@ -10,7 +10,7 @@ use nodectl_model::command::{Action, NodeFacts, Report};
 use nodectl_model::ids::NodeId;
 use nodectl_model::project;
 use nodectl_pki::mesh::Caller;
-use nodectl_proto::convert::maintenance::{endpoints_from_wire, findings_from_wire};
+use nodectl_proto::convert::cluster::maintenance::{endpoints_from_wire, findings_from_wire};
 use nodectl_proto::convert::trial::sums_from_wire;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;

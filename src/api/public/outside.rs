@@ -1,6 +1,6 @@
 //! The `Outside` service. It stores declarations; `controller::outside` checks their servers.
 
-use crate::public::workloads::rollout::exposed_routes;
+use crate::public::workloads::rollout::refusals::exposed_routes;
 use crate::{Api, Fault, tenant};
 use nodectl_base::outbound::server::check_not_local;
 use nodectl_base::outbound::tls::parse_certificates;

@@ -189,7 +189,7 @@ fn mapping_write(
 
         let mut roles = state.group_roles().remove(&(tenant.clone(), app.clone())).unwrap_or_default();
         if is_added {
-            let role = convert::tenant::role(mapping.role, "role");
+            let role = convert::cluster::tenant::role(mapping.role, "role");
             let role = role.map_err(|error| Fault::Invalid(error.to_string()))?;
             Grant { tenant, role, app }.validate()?;
             roles.insert(group.clone(), role);

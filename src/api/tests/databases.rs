@@ -4,7 +4,7 @@ use super::{World, node_facts};
 use nodectl_controller::vault::Vault;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::secret::SecretId;
-use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::database::Credential;

@@ -1,7 +1,7 @@
 //! The volumes for an image's `VOLUME`, through deploys, edits and exports.
 
 use super::World;
-use nodectl_model::app::layer_files::{DataPath, LayerFiles};
+use nodectl_model::app::volume::layer_files::{DataPath, LayerFiles};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_proto::v1::{self, deploy_request::Source, edits_client::EditsClient};
 use nodectl_scheduler::testing::key;

@@ -4,7 +4,7 @@ use crate::executor::Result;
 use crate::layer::Tree;
 use nodectl_images::Store;
 use nodectl_model::ids::Digest;
-use nodectl_project::php;
+use nodectl_project::languages::php;
 
 /// `None` if the project in the image's `directory` is meant to be served whole.
 pub fn document_root(store: &Store, image: &Digest, directory: &str) -> Result<Option<String>> {

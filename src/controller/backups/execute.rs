@@ -6,7 +6,7 @@ use super::series::is_up;
 use super::{AUTHOR, Access, Backups, Outcome, TICK, record, retention};
 use crate::store::StoreError;
 use nodectl_model::ClusterState;
-use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::app::volume::trash::VolumeChange;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{Provenance, Subject, restore_point, source};
 use nodectl_model::cluster::Maintenance;

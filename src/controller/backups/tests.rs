@@ -12,7 +12,7 @@ use super::operation::{Operation, Task, enqueue};
 use super::plan::{Job, Work, plan};
 use super::series::{Series, Status};
 use super::{Outcome, record, restore};
-use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{STORE_KEY, Store, Subject};
 use nodectl_model::cluster::Maintenance;

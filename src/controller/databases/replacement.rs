@@ -3,8 +3,8 @@
 //! That happens only while the primary runs, since it then has every commit. The old data goes to the trash.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::command::Action;

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::absence::Contact;
+use nodectl_model::cluster::node::absence::Contact;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;

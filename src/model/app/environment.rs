@@ -3,9 +3,9 @@
 //! Resources are compared by their descriptions, such as `database main`, which releases also record.
 
 use super::config::{ConfigKey, Origin};
-use super::database_url::database_in;
 use super::network::Dependency;
 use super::secret::build_secrets_key;
+use super::secret::database_url::database_in;
 use super::{App, AppSpec};
 use crate::ClusterState;
 use crate::cluster::features::LEVEL_8;

@@ -2,7 +2,7 @@
 //! would bring back the values that were rolled back.
 
 use super::Effects;
-use super::own_secrets::own_secrets;
+use super::secrets::own_secrets::own_secrets;
 use crate::app::config::{Changed, ConfigKey, Origin, describe_secret, is_secret_description};
 use crate::app::secret::SecretRef;
 use crate::app::{App, AppSpec, Deployment, Release};

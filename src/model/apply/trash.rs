@@ -8,8 +8,8 @@ mod standbys;
 mod tests;
 
 use super::Effects;
-use crate::app::copies::Kind;
-use crate::app::trash::{DeletedVolume, Selection, VolumeChange};
+use crate::app::volume::copies::Kind;
+use crate::app::volume::trash::{DeletedVolume, Selection, VolumeChange};
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::cluster::features::{LEVEL_3, LEVEL_5, LEVEL_6};
 use crate::cluster::node::NodeStatus;
@@ -96,7 +96,7 @@ impl ClusterState {
             let key = &deleted.record.key;
             return Err(Rejection::Invalid(format!(
                 "{key} holds the files of a container, and is no volume: copy them with `{} volume export {key} files.tar`",
-                crate::app::copies::program(&key.app)
+                crate::app::volume::copies::program(&key.app)
             )));
         }
 

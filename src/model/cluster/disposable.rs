@@ -1,8 +1,8 @@
 //! Disposable workers: machines that a scaling group creates and deletes. They hold no volumes, so the cluster
 //! removes them by itself and reports their loss only if many are lost together.
 
-use super::absence::Absence;
 use super::features::LEVEL_7;
+use super::node::absence::Absence;
 use super::node::{Node, NodeStatus};
 use crate::app::placement::EXCLUSIVE_DEADLINE;
 use crate::apply::Effects;

@@ -3,7 +3,7 @@
 //! The node takes no new instances and no clients while it has the record, which lasts until it registers again.
 //! `scheduler::handover` chooses the instances.
 
-use super::absence::Absence;
+use super::node::absence::Absence;
 use super::node::{Node, NodeStatus};
 use super::node_event;
 use crate::apply::Effects;

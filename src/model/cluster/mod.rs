@@ -1,28 +1,20 @@
 //! Cluster health and upkeep: node conditions, the holder of a node's identity, and the commands
 //! that change them. Start with [`Maintenance`].
 
-pub mod absence;
 pub mod addresses;
 mod completed;
 pub mod condition;
-mod deciding_records;
-mod deploy_failures;
-mod disk_capacity;
 pub mod disposable;
 pub mod endpoints;
 pub mod features;
 mod fingerprint;
-mod flapping;
 pub mod gate;
 pub mod handover;
 mod identity;
-pub mod key_rotation;
-mod key_wrapping;
+pub mod keys;
 pub mod members;
 pub mod node;
 pub mod own_leave;
-mod ownership;
-pub mod quarantine;
 pub mod records;
 mod relocate;
 pub mod requests;
@@ -35,18 +27,18 @@ pub mod trial;
 
 pub use identity::{Holder, Session};
 
-use super::app::trash::VolumeChange;
 use super::app::volume::VolumeRecord;
+use super::app::volume::trash::VolumeChange;
 use super::apply::Effects;
 use super::command::{Rejection, Reply};
 use super::event::{Event, EventKind};
 use super::ids::{Digest, InstanceId, NodeId};
 use super::state::ClusterState;
 use super::time::Timestamp;
-use absence::{Absence, GoneReport};
 use condition::{Findings, Observer};
 use endpoints::Endpoints;
 use node::Node;
+use node::absence::{Absence, GoneReport};
 use std::sync::Arc;
 
 /// The replicated health record of a node.
@@ -126,7 +118,7 @@ pub enum Maintenance {
     PromoteStandby {
         node: NodeId,
     },
-    ChangeKeys(key_rotation::KeyChange),
+    ChangeKeys(keys::key_rotation::KeyChange),
     /// Starts a successor on another node; the scheduler stops the instance once that is ready.
     MoveInstance {
         instance: InstanceId,

@@ -12,9 +12,11 @@
 //! [`ClusterState::read`] before it changes a record.
 
 use super::features::LEVEL_4;
+use super::node::quarantine;
+use super::services;
 use super::settings::{Setting, SettingChange, SettingOp};
-use super::{quarantine, services};
-use crate::app::{drill, priority, uptest};
+use crate::app::backup::drill;
+use crate::app::{priority, uptest};
 use crate::command::{Action, Rejection};
 use crate::dependencies::requests;
 use crate::ids::{NodeId, TenantName};
@@ -57,7 +59,7 @@ records! {
             where |name| !name.starts_with("acme/");
         pub(crate) CLUSTER_BLOCKS: controls::blocks::Blocks = controls::blocks::CLUSTER_RECORDS;
         pub DATABASE_PARAMETERS: database::parameters::Parameters = database::parameters::PREFIX;
-        pub DATABASE_REVOKED_LOGINS: Vec<database::revoked::Login> = database::revoked::PREFIX;
+        pub DATABASE_REVOKED_LOGINS: Vec<database::users::revoked::Login> = database::users::revoked::PREFIX;
         pub DEPENDENCY_REQUEST: requests::Request = requests::REQUESTS;
         pub DNS_PROVIDER: dns::Provider = dns::PROVIDER;
         pub DNS_WEBHOOK: dns::Webhook = dns::NOTIFY;
@@ -66,7 +68,7 @@ records! {
         // Finished runs have the same type, under another prefix.
         pub JOB_RUN: job::Run = "job/", where |name| name.starts_with("active/");
         pub JOB_STATE: job::JobState = job::STATE_PREFIX;
-        pub(super) KEY_ROTATION: super::key_rotation::KeyRotation = super::key_rotation::RECORD;
+        pub(super) KEY_ROTATION: super::keys::key_rotation::KeyRotation = super::keys::key_rotation::RECORD;
         pub(crate) MAINTENANCE: controls::AppMaintenance = controls::MAINTENANCE_RECORDS;
         pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
             where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
@@ -76,7 +78,7 @@ records! {
         pub PROJECT_BACKUP: backup::project::ProjectBackup = backup::project::INDEX;
         pub SELF_SERVICE: self_service::Policy = self_service::POLICY;
         pub STACK: stack::Stack = stack::RECORDS;
-        pub STANDBY: crate::app::standby::Standby = crate::app::standby::PREFIX;
+        pub STANDBY: crate::app::volume::standby::Standby = crate::app::volume::standby::PREFIX;
         pub TASK: task::Task = task::KEY_PREFIX;
         pub TENANT: tenant::Tenant = tenant::PREFIX;
     }
@@ -157,8 +159,8 @@ impl From<Unreadable> for Rejection {
 impl<T: DeserializeOwned> Record<T> {
     pub const fn new(prefix: &'static str) -> Self {
         assert!(
-            super::ownership::is_declared(prefix),
-            "declare the record's owner in model/cluster/ownership.rs"
+            super::settings::ownership::is_declared(prefix),
+            "declare the record's owner in model/cluster/settings/ownership.rs"
         );
         Self { keys: Keys { prefix, filter: |_| true, check: check::<T> }, parse: parse::<T> }
     }

@@ -1,6 +1,6 @@
 //! Moves an instance or a volume to another node.
 
-use crate::app::trash::StagedCopy;
+use crate::app::volume::trash::StagedCopy;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::apply::Effects;
 use crate::command::{Change, ChangeKind, Rejection, Reply};

@@ -4,7 +4,7 @@
 //! once the cluster needs it. `controller::membership` chooses the voters among the servers.
 
 use super::features::LEVEL_5;
-use super::key_rotation::Phase;
+use super::keys::key_rotation::Phase;
 use super::members::{SERVERS_MAX, SERVERS_WANTED};
 use super::node::{Node, NodeStatus};
 use super::node_event;

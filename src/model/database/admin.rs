@@ -1,7 +1,8 @@
 //! The commands and the SQL that copy a Postgres server and change its password. They run in a member's container.
 
 use super::layout::SOCKET_DIR;
-use super::{APP_USER, REPLICATION_USER, SUPERUSER, login};
+use super::users::login;
+use super::{APP_USER, REPLICATION_USER, SUPERUSER};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

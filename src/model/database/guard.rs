@@ -4,7 +4,7 @@
 
 use super::{Database, Engine};
 use crate::app::secret::SecretId;
-use crate::app::trash::VolumeChange;
+use crate::app::volume::trash::VolumeChange;
 use crate::cluster::Maintenance;
 use crate::command::{Action, Rejection};
 use crate::ids::AppKey;

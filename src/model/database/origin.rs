@@ -4,7 +4,7 @@
 //! command then records that volume and scales the app up.
 
 use super::{Database, Origin, VOLUME};
-use crate::app::trash::VolumeChange;
+use crate::app::volume::trash::VolumeChange;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::apply::Effects;
 use crate::cluster::Maintenance;
@@ -69,7 +69,7 @@ pub struct Recovery {
     /// The users of `db user` keep their passwords, which a fork revokes.
     #[serde(default)]
     pub keeps_users: bool,
-    /// The digests of the passwords of users that were removed; see [`super::revoked`].
+    /// The digests of the passwords of users that were removed; see [`super::users::revoked`].
     #[serde(default)]
     pub removed_logins: Vec<String>,
     /// Those of the passwords that were replaced.

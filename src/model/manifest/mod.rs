@@ -10,4 +10,5 @@ pub(crate) use export::process_of_job;
 pub use export::volumes_with;
 pub(crate) use parser::resolve::primary_process;
 pub(crate) use parser::resolve::protocol_of;
+pub use parser::storage::image_volumes;
 pub use parser::*;

@@ -5,7 +5,7 @@
 
 use crate::ClusterState;
 use crate::app::secret::SecretId;
-use crate::app::trash::VolumeChange;
+use crate::app::volume::trash::VolumeChange;
 use crate::cluster::Maintenance;
 use crate::cluster::settings::{SettingChange, SettingOp};
 use crate::command::Action;

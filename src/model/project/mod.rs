@@ -9,8 +9,8 @@ pub mod shared;
 
 use super::app::canary::Weights;
 use super::app::secret::SecretId;
-use super::app::trash;
 use super::app::volume::VolumeRecord;
+use super::app::volume::trash;
 use super::app::{App, AppSpec, ProcessSpec, Release, Stage, Strategy};
 use super::cluster::node::{Node, NodeStatus};
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, ViewVersion};

@@ -5,7 +5,7 @@
 
 use crate::ClusterState;
 use crate::app::job::JobSpec;
-use crate::app::separate_volumes::{has_several_instances, may_share};
+use crate::app::volume::separate_volumes::{has_several_instances, may_share};
 use crate::app::volume::{Mount, SHARED_SLOT, VolumeKey, VolumeRecord};
 use crate::app::{AppSpec, Guest, ProcessSpec, Release};
 use crate::cluster::features::LEVEL_8;

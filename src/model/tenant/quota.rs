@@ -8,7 +8,7 @@ use super::reservation::Reservation;
 use crate::ClusterState;
 use crate::app::App;
 use crate::app::autoscale::{Autoscaled, AutoscaledProcess};
-use crate::app::trash::VolumeChange;
+use crate::app::volume::trash::VolumeChange;
 use crate::apply::Effects;
 use crate::cluster::Maintenance;
 use crate::command::{Action, Rejection, Reply, Touched};

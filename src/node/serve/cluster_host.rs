@@ -10,9 +10,9 @@ use nodectl_api::{
 };
 use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::front_page::{FrontPage, PageReply};
-use nodectl_model::app::layer_files::LayerFiles;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::layer_files::LayerFiles;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId};
 use nodectl_model::time::Timestamp;

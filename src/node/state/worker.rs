@@ -18,7 +18,7 @@ use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::command::Report;
 use nodectl_model::edge::EdgeConfig;
 use nodectl_model::ids::{InstanceId, NodeId};
-use nodectl_proto::convert::maintenance::{endpoints_to_wire, findings_to_wire};
+use nodectl_proto::convert::cluster::maintenance::{endpoints_to_wire, findings_to_wire};
 use nodectl_proto::difference::projection::Baseline;
 use nodectl_proto::v1;
 use nodectl_proto::v1::agents_client::AgentsClient;

@@ -6,7 +6,7 @@ use anyhow::Context;
 use nodectl_api::HostError;
 use nodectl_base::fair_queue::TRANSFERS;
 use nodectl_model::ClusterState;
-use nodectl_model::app::layer_files::is_trash_name;
+use nodectl_model::app::volume::layer_files::is_trash_name;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord, missing_message};
 use nodectl_model::ids::{Digest, NodeId};
 use nodectl_proto::backup::pipe::{self, Chunks};

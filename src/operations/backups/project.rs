@@ -1,9 +1,9 @@
 //! Finds the volumes of a project's backup in the catalogues.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::Kind;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::app::volume::copies::Kind;
 use nodectl_model::backup::project::{self, ProjectBackup, Volume};
 use nodectl_model::backup::{Backup, Subject};
 use nodectl_model::ids::AppKey;

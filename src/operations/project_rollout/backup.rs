@@ -3,7 +3,7 @@
 use super::Effect;
 use crate::Error;
 use crate::attempt::{Attempt, Progress, waiting};
-use nodectl_model::app::copies::program;
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::operation::project_rollout::Backup;
 use nodectl_model::operation::{Operation, Plan, Status};
 

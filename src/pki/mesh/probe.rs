@@ -3,8 +3,8 @@
 
 use super::dial::first_of;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use nodectl_model::cluster::absence::Contact;
 use nodectl_model::cluster::members::Timing;
+use nodectl_model::cluster::node::absence::Contact;
 use socket2::{Domain, Socket, Type};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;

@@ -5,8 +5,9 @@
 
 use super::{BuildPlan, Inputs, Mode};
 use crate::languages::NODE;
+use crate::languages::package;
 use crate::listing::Listing;
-use crate::{package, procfile};
+use crate::procfile;
 use serde_json::json;
 
 const LOCK_FILES: [&str; 2] = ["bun.lock", "bun.lockb"];

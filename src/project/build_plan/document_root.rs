@@ -1,8 +1,8 @@
 //! Plans the directory that a PHP app publishes.
 
 use super::{BuildPlan, Condition, Error, Inputs, Mode};
+use crate::languages::php;
 use crate::listing::Listing;
-use crate::php;
 use regex::Regex;
 
 /// The document root for Paketo's PHP buildpack.

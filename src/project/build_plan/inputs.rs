@@ -1,6 +1,6 @@
 //! Everything besides the source that a plan depends on: the manifest, and the app as it runs now.
 
-use crate::package;
+use crate::languages::package;
 use crate::procfile::Lines;
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::manifest::built::PROCFILE_VARIABLE;

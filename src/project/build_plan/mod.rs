@@ -27,11 +27,12 @@ pub(crate) use summary::ANY_OUTPUT;
 pub use summary::{Summary, public_name};
 pub(crate) use workspace::is_member;
 
-use crate::frameworks::{self, Framework};
+use crate::languages::frameworks::{self, Framework};
 use crate::languages::{self, NODE, PHP, PYTHON};
+use crate::languages::{package, python};
 use crate::listing::Listing;
 use crate::procfile::{self, Lines};
-use crate::{package, python, unmarked};
+use crate::unmarked;
 use std::collections::BTreeMap;
 
 const ARM64_BUILDER: &str = "heroku/builder:24";

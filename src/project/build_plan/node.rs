@@ -1,8 +1,9 @@
 //! Plans the version, the scripts and the start command of a Node.js app.
 
 use super::{BuildPlan, Condition, Inputs, Mode, output};
+use crate::languages::{node_version, package};
 use crate::listing::Listing;
-use crate::{node_version, package, procfile};
+use crate::procfile;
 
 /// The usual entry files of a package that names none.
 const ENTRY_FILES: [&str; 6] =

@@ -1,7 +1,7 @@
 //! Starts a Node.js app that has no start script for production, by the files that its build writes.
 
 use super::{BuildPlan, Condition, Inputs};
-use crate::frameworks;
+use crate::languages::frameworks;
 use crate::listing::Listing;
 
 /// A server that a build tool writes.

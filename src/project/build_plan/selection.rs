@@ -1,10 +1,10 @@
 //! Chooses the buildpacks of an app, and their order.
 
 use super::{Error, Inputs};
+use crate::languages::package::is_node_command;
+use crate::languages::php;
 use crate::languages::{self, NODE, PHP};
 use crate::listing::Listing;
-use crate::package::is_node_command;
-use crate::php;
 use std::collections::BTreeMap;
 
 /// These download their runtime only for amd64.

@@ -1,9 +1,10 @@
 //! The start commands of a plan, and those for Python, Ruby, Go and the JVM.
 
 use super::{BuildPlan, Error, Inputs, go};
+use crate::languages::python;
 use crate::languages::{GO, PYTHON};
 use crate::listing::Listing;
-use crate::{procfile, python};
+use crate::procfile;
 
 /// Rack servers by gem. The buildpack's `rackup` is no part of Rack 3, and cannot start all of them.
 const RACK_SERVERS: [(&str, &str); 5] = [

@@ -4,9 +4,9 @@
 //! without a build, so the plan only names the server, and the image's entrypoint counts.
 
 use super::{BuildPlan, Inputs};
+use crate::languages::python;
 use crate::languages::{self, PHP};
 use crate::listing::Listing;
-use crate::python;
 
 /// Packages whose workers take many requests.
 const ASYNCHRONOUS: [&str; 6] = ["aiohttp", "daphne", "eventlet", "fastapi", "gevent", "uvicorn"];

@@ -2,8 +2,9 @@
 
 use super::{BuildPlan, Error, Inputs};
 use crate::languages::{NODE, OTHER_LANGUAGES};
+use crate::languages::{frameworks, package};
 use crate::listing::Listing;
-use crate::{frameworks, glob, package, procfile, servers};
+use crate::{glob, procfile, servers};
 use regex::Regex;
 
 /// Programs that run a script in every member.

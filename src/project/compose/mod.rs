@@ -10,7 +10,6 @@ mod app;
 mod base_images;
 mod confine;
 mod development;
-mod directory;
 mod health;
 mod hooks;
 mod keys;
@@ -19,7 +18,6 @@ mod limits;
 mod load;
 mod load_error;
 mod names;
-mod nested;
 mod network;
 mod order;
 mod outline;
@@ -34,7 +32,6 @@ pub mod template;
 #[cfg(test)]
 mod tests;
 mod values;
-mod volumes;
 
 pub use app::{App, Data, Secret};
 pub(crate) use development::is_backing;
@@ -131,7 +128,7 @@ struct Context<'a> {
     target: Target<'a>,
     /// By service.
     apps: &'a BTreeMap<String, String>,
-    volumes: &'a volumes::Volumes,
+    volumes: &'a storage::volumes::Volumes,
 }
 
 impl Source {
@@ -142,8 +139,8 @@ impl Source {
 
     fn project(&self, target: Target<'_>) -> Result<Project, String> {
         let names = names::apps(self, target)?;
-        let source = nested::share_subdirectories(self, target, &names)?;
-        let volumes = volumes::Volumes::decide(&source, target, &names)?;
+        let source = storage::nested::share_subdirectories(self, target, &names)?;
+        let volumes = storage::volumes::Volumes::decide(&source, target, &names)?;
         let context = Context { source: &source, target, apps: &names, volumes: &volumes };
 
         let mut keys = source.keys.clone();

@@ -1,7 +1,7 @@
 //! Summarizes a translated project for the choice of a way to deploy. Start at [`Options::outline`].
 
 use super::development::is_supporting;
-use super::directory::is_database_file;
+use super::storage::directory::is_database_file;
 use super::values::image_name;
 use super::yaml::{is_true, items};
 use super::{App, Deployed, Error, Options, Outcome, Source, Target};

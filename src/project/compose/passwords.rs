@@ -2,8 +2,8 @@
 
 use super::yaml::entries;
 use super::{Source, names};
-use nodectl_model::app::passwords::{PASSWORD_BYTES_MIN, password_in};
 use nodectl_model::app::secret::VALUE_BYTES_MAX;
+use nodectl_model::app::secret::passwords::{PASSWORD_BYTES_MIN, password_in};
 use std::collections::BTreeSet;
 
 impl Source {

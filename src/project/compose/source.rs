@@ -9,7 +9,7 @@ use super::stored::{Gaps, Inputs};
 use super::yaml::{entries, entries_mut, items, strings, take};
 use super::{Error, KeyReport, names};
 use crate::dotenv::{self, Variables};
-use nodectl_model::app::passwords::suggests_password;
+use nodectl_model::app::secret::passwords::suggests_password;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -293,7 +293,7 @@ impl Source {
             self.service_formulas.insert(name.to_owned(), std::mem::take(&mut loader.interpolator.formulas));
         }
         self.share_builds(loader)?;
-        super::volumes::resolve_sources(self, loader)?;
+        super::storage::volumes::resolve_sources(self, loader)?;
         Ok(self.root.as_deref().map_or(Ok(()), |root| super::confine::check_sources(self, root))?)
     }
 

@@ -10,7 +10,7 @@ use super::template::{Origin, Record};
 use super::yaml::entries;
 use super::{Error, KeyReport, Options, Source, names, relative};
 use crate::dotenv::Variables;
-use nodectl_model::app::passwords::suggests_password;
+use nodectl_model::app::secret::passwords::suggests_password;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -3,7 +3,7 @@
 use super::document::{Key, Node};
 use super::keys;
 use crate::compose::app_label;
-use nodectl_model::app::passwords::password_in;
+use nodectl_model::app::secret::passwords::password_in;
 use nodectl_model::database::Engine;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! Protobuf conversions for log commands.
 
+use super::cluster::members::hash;
 use super::config::{reads_from_wire, reads_to_wire, set_config_to_wire, set_config_values};
-use super::members::hash;
 use super::secret::{items_from_wire, items_to_wire};
 use super::spec::autoscale::{resume_from_wire, resume_to_wire};
 use super::trial::{weights_from_wire, weights_to_wire};

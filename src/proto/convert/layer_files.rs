@@ -2,7 +2,7 @@
 
 use super::{ms, timestamp};
 use crate::v1;
-use nodectl_model::app::layer_files::{DataPath, KeptLayer, LayerFiles};
+use nodectl_model::app::volume::layer_files::{DataPath, KeptLayer, LayerFiles};
 
 impl From<&LayerFiles> for v1::LayerFiles {
     fn from(files: &LayerFiles) -> Self {

@@ -6,7 +6,7 @@ use nodectl_model::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_POOL, Extent, Packing, Pattern, Placement, Pools, Preference,
     RESCHEDULE_DELAY, Test,
 };
-use nodectl_model::app::standby::StandbySpec;
+use nodectl_model::app::volume::standby::StandbySpec;
 use nodectl_model::app::volume::{Mount, Source, VolumeKey, VolumeRecord};
 use nodectl_model::ids::{AppName, ProcessName};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Protobuf conversions for assignments, routing tables and their deltas.
 
-use super::maintenance::{allocation, endpoints_from_wire, endpoints_to_wire};
+use super::cluster::maintenance::{allocation, endpoints_from_wire, endpoints_to_wire};
 use super::{Error, Within, list, name, narrow, node_id, required};
 use crate::v1;
 use nodectl_model::ids::{

@@ -3,7 +3,7 @@
 use super::{Error, list, ms, required, timestamp};
 use crate::v1;
 use crate::v1::volume_change::Kind as Wire;
-use nodectl_model::app::trash::{DeletedVolume, Selection, StagedCopy, VolumeChange};
+use nodectl_model::app::volume::trash::{DeletedVolume, Selection, StagedCopy, VolumeChange};
 
 impl From<&DeletedVolume> for v1::DeletedVolume {
     fn from(deleted: &DeletedVolume) -> Self {

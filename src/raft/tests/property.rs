@@ -1,7 +1,7 @@
 //! Random histories: a restart and a snapshot change nothing.
 
 use super::super::hub::View;
-use super::super::snapshot::{self, Applied};
+use super::super::storage::snapshot::{self, Applied};
 use super::super::types::{Encoded, LeaderId, LogId, Member, Membership, StoredMembership};
 use super::super::{Config, Handle, open};
 use super::support::{app_key, deploy, digest};

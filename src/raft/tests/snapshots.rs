@@ -2,7 +2,7 @@
 //! fills.
 
 use super::super::open::{Parts, open_store};
-use super::super::snapshot::{self, Applied, SnapshotFile};
+use super::super::storage::snapshot::{self, Applied, SnapshotFile};
 use super::super::types::{LeaderId, LogId, SnapshotMeta};
 use super::super::{Config, open};
 use super::full::{leave_free, on_small_disk};

@@ -1,9 +1,9 @@
 //! openraft's own suite for log storage and state machines, on the real disk.
 
 use super::super::Config;
-use super::super::log::LogStore;
 use super::super::machine::Machine;
 use super::super::open::open_store;
+use super::super::storage::log::LogStore;
 use super::super::types::TypeConfig;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};

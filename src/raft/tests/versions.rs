@@ -1,14 +1,15 @@
 //! Records from other versions: older ones stay readable, and newer ones are reported as newer.
 
-use super::super::disk::{Disk, Name, Op};
-use super::super::envelope::{Kind, seal};
 use super::super::hub::View;
 use super::super::open::open_store;
-use super::super::parts::Parts;
+use super::super::storage::disk::{Disk, Name, Op};
+use super::super::storage::envelope::{Kind, seal};
+use super::super::storage::parts::Parts;
+use super::super::storage::snapshot;
 use super::super::types::{LeaderId, LogId, Vote, log_id_to_wire, open_entry};
-use super::super::{Config, Error, open, snapshot};
+use super::super::{Config, Error, open};
 use super::support::deploy;
-use crate::watermark::{Known, Watermark};
+use crate::storage::watermark::{Known, Watermark};
 use bytes::Bytes;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
@@ -93,7 +94,7 @@ fn v1_metadata_records_are_readable() {
     }
 
     let index = |id: Option<v1::LogId>| id.map(|id| id.index);
-    use super::super::recover::named;
+    use super::super::storage::recover::named;
 
     let identity: v1::StoreIdentity =
         named(&disk, Name::Identity, Kind::Identity).expect("read").expect("there");

@@ -1,7 +1,8 @@
 //! Open, propose, restart: what a node does with its store.
 
 use super::super::open::open_store;
-use super::super::{Closed, Config, Error, ProposeError, open, snapshot};
+use super::super::storage::snapshot;
+use super::super::{Closed, Config, Error, ProposeError, open};
 use super::support::{app_key, deploy};
 use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::cluster::settings::SettingChange;

@@ -14,8 +14,8 @@
 //! Each segment has its own random key, so stale bytes in a recycled file, or a record that resembles a
 //! group, never pass as a group.
 
-use crate::disk::{Name, Op};
-use crate::envelope::Fault;
+use crate::storage::disk::{Name, Op};
+use crate::storage::envelope::Fault;
 use std::ops::Range;
 
 pub(super) const MAGIC: [u8; 4] = *b"ngrp";

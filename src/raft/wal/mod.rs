@@ -19,7 +19,7 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
-use super::disk::{Name, Op};
+use super::storage::disk::{Name, Op};
 use bytes::Bytes;
 use group::HEADER_BYTES;
 use segment::{START, Segment};
@@ -170,7 +170,7 @@ impl Wal {
         self.tail.lock().expect("no panic while it is locked")
     }
 
-    /// See [`super::disk::Disk::write`].
+    /// See [`super::storage::disk::Disk::write`].
     pub fn write(&self, ops: &[Op]) -> io::Result<()> {
         if ops.is_empty() {
             return Ok(());
@@ -235,7 +235,7 @@ impl Wal {
         Ok(())
     }
 
-    /// See [`super::disk::Disk::sync`].
+    /// See [`super::storage::disk::Disk::sync`].
     pub fn sync(&self) -> io::Result<()> {
         let mut tail = self.tail();
         tail.sync()?;
@@ -283,12 +283,12 @@ impl Wal {
         }
     }
 
-    /// See [`super::disk::Disk::get`].
+    /// See [`super::storage::disk::Disk::get`].
     pub fn get(&self, name: Name) -> Option<Bytes> {
         self.held().names.get(&name).cloned()
     }
 
-    /// See [`super::disk::Disk::entries`].
+    /// See [`super::storage::disk::Disk::entries`].
     pub fn entries(&self, range: Range<u64>, limit_bytes: usize) -> io::Result<Vec<(u64, Bytes)>> {
         let mut found = Vec::new();
         let mut taken = 0;
@@ -421,7 +421,7 @@ impl WalIndex {
 
             if !fits {
                 let description = format!("the log has a hole before or after entry {}", self.entries.end());
-                return Err(super::envelope::Fault::Damaged(description).into());
+                return Err(super::storage::envelope::Fault::Damaged(description).into());
             }
         }
 

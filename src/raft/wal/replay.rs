@@ -2,7 +2,7 @@
 
 use super::segment::{self, START, Segment};
 use super::{Tail, Wal, WalIndex, group};
-use crate::envelope::Fault;
+use crate::storage::envelope::Fault;
 use bytes::Bytes;
 use memchr::memmem;
 use std::fs::File;

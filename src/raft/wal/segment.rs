@@ -12,8 +12,8 @@
 //! not in the middle of a write.
 
 use super::group::Key;
-use crate::envelope::Fault;
 use crate::error::is_out_of_space;
+use crate::storage::envelope::Fault;
 use bytes::Bytes;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nodectl_base::{clock, durable};

@@ -1,7 +1,7 @@
 //! Tests of the log alone: recovery from a crash at any byte, telling corruption from a crash, and removing
 //! old segments without losing a named record.
 
-use super::super::disk::{Name, Op};
+use super::super::storage::disk::{Name, Op};
 use super::segment::{self, START};
 use super::{RecordLocation, Wal, group};
 use bytes::Bytes;

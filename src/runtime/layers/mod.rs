@@ -16,7 +16,7 @@ pub(crate) use tree::remove_whiteouts;
 use crate::Container;
 use crate::rootfs::mounts::{CONTENT, INHERITED};
 use crate::rootfs::remove::remove_all;
-use nodectl_model::app::layer_files::{KeptLayer, LayerFiles, is_within};
+use nodectl_model::app::volume::layer_files::{KeptLayer, LayerFiles, is_within};
 use nodectl_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -230,7 +230,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodectl_model::app::layer_files::DataPath;
+    use nodectl_model::app::volume::layer_files::DataPath;
 
     const NOW: Timestamp = Timestamp::from_unix_ms(5000);
 

@@ -3,7 +3,7 @@
 use super::display::Span;
 use super::{Finding, Subject};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::absence::Absence;
+use nodectl_model::cluster::node::absence::Absence;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{AppKey, NodeId, ProcessKey};
 use nodectl_model::time::Timestamp;

@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::volume_move::Owner;
 use nodectl_model::ClusterState;
 use nodectl_model::app::ProcessSpec;
-use nodectl_model::app::standby::Standby;
+use nodectl_model::app::volume::standby::Standby;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{NodeId, ProcessName};

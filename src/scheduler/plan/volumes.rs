@@ -12,7 +12,7 @@ use crate::rollout::Step;
 use crate::rollout::goal::Goal;
 use crate::rollout::process::Process;
 use crate::rollout::starts::Starts;
-use nodectl_model::app::layer_files::NewVolume;
+use nodectl_model::app::volume::layer_files::NewVolume;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{NodeId, ReleaseNumber};
 use nodectl_model::instance::Instance;

@@ -4,7 +4,7 @@
 use super::goal::{Goal, Part};
 use super::verdict::{is_up, on_node};
 use nodectl_model::ClusterState;
-use nodectl_model::app::layer_files::NewVolume;
+use nodectl_model::app::volume::layer_files::NewVolume;
 use nodectl_model::app::volume::{SHARED_SLOT, VolumeKey};
 use nodectl_model::app::{ProcessSpec, Release};
 use nodectl_model::ids::{NodeId, ProcessName};

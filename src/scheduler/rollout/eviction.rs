@@ -1,7 +1,7 @@
 //! Tells a bad node from a bad release. An instance that keeps failing while its release is healthy
 //! on another node is evicted, and the next plan places its slot elsewhere.
 //!
-//! `model/cluster/quarantine.rs` records evictions, and derives the nodes that placement avoids.
+//! `model/cluster/node/quarantine.rs` records evictions, and derives the nodes that placement avoids.
 
 use super::process::Process;
 use super::stage::Sorted;

@@ -469,7 +469,7 @@ impl Script {
 
     fn explain_absence(&mut self, name: &str, is_gone: bool) {
         use nodectl_model::cluster::Maintenance::{DeclareGone, RecordStop};
-        use nodectl_model::cluster::absence::GoneReport;
+        use nodectl_model::cluster::node::absence::GoneReport;
 
         let node = self.node_id(name);
         let report =

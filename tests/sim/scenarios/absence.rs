@@ -5,7 +5,7 @@ use crate::log::ReplyTo;
 use crate::sweep::Sweep;
 use crate::world::World;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::absence::Contact;
+use nodectl_model::cluster::node::absence::Contact;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use std::collections::BTreeMap;

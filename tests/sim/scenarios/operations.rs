@@ -9,7 +9,7 @@ use crate::operator::app_key;
 use crate::sweep::Sweep;
 use crate::world::{World, WorldEvent};
 use nodectl_model::ClusterState;
-use nodectl_model::app::standby::Phase;
+use nodectl_model::app::volume::standby::Phase;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::NodeId;
 use nodectl_model::instance::Instance;

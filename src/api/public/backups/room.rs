@@ -7,7 +7,7 @@ use crate::{Api, Fault};
 use nodectl_controller::backups::operation::{Replacement, Task};
 use nodectl_controller::backups::restore::Plan;
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::{Kind, program};
+use nodectl_model::app::volume::copies::{Kind, program};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::ids::NodeId;
 use nodectl_model::resources::Bytes;

@@ -3,8 +3,8 @@
 use nodectl_controller::backups::operation::{Operation, Replacement, Task};
 use nodectl_controller::backups::series::{Series, subjects};
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::{Kind, program};
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::volume::copies::{Kind, program};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{Backup, Store, Subject};
 use nodectl_model::cluster::node::NodeStatus;

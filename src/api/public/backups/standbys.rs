@@ -6,8 +6,8 @@ use crate::public::cluster::nodes;
 use crate::public::dry_runs::forecast;
 use crate::{Api, Fault, Store, StoreError, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::{Kind, VolumeCopy};
-use nodectl_model::app::standby::{Phase, Standby};
+use nodectl_model::app::volume::copies::{Kind, VolumeCopy};
+use nodectl_model::app::volume::standby::{Phase, Standby};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::Subject;
 use nodectl_model::command::{Action, Rejection};
@@ -232,7 +232,7 @@ fn is_promoted(state: &ClusterState, id: u64) -> bool {
 mod tests {
     use super::*;
     use crate::tests::memory::Memory;
-    use nodectl_model::app::standby::SealedRound;
+    use nodectl_model::app::volume::standby::SealedRound;
     use nodectl_model::ids::{AppName, NodeId, TenantName};
 
     #[tokio::test]

@@ -5,7 +5,7 @@ use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::key_rotation::{KeyChange, LoginKey, Phase};
+use nodectl_model::cluster::keys::key_rotation::{KeyChange, LoginKey, Phase};
 use nodectl_model::cluster::members::{Operator, TokenKind};
 use nodectl_model::command::Action;
 use nodectl_pki::{Identity, RENEWABLE, Role, ServerKeys};

@@ -2,7 +2,7 @@
 
 use super::release::{self, EngineImage};
 use super::{database_name, parse_engine};
-use crate::public::workloads::rollout::capacity;
+use crate::public::workloads::rollout::refusals::capacity;
 use crate::{Api, Fault, StoreError, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_base::clock;

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_controller::archive::{NO_NODE, await_copy, catalogue};
-use nodectl_model::app::drill::{Drill, DrillTarget, Verdict};
+use nodectl_model::app::backup::drill::{Drill, DrillTarget, Verdict};
 use nodectl_model::database::origin::Purpose;
 use nodectl_model::database::rehearsal::DRILL_TIME_MAX;
 use nodectl_model::ids::{AppKey, AppName};

@@ -7,7 +7,7 @@ use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::command::Action;
-use nodectl_model::database::login::TEMPORARY_USER_PREFIX;
+use nodectl_model::database::users::login::TEMPORARY_USER_PREFIX;
 use nodectl_model::database::{APP_USER, Change, Credential, Database, Engine};
 use nodectl_model::ids::AppKey;
 use nodectl_operations::database::password::{apps_with_login, secret_id};

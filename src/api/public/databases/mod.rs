@@ -26,7 +26,7 @@ use crate::{Api, Fault, auth, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
-use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::app::volume::trash::VolumeChange;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::database::{Change, Database, Engine};

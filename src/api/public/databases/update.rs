@@ -2,8 +2,8 @@
 
 use super::{find, release};
 use crate::public::registry::PullPolicy;
-use crate::public::workloads::rollout::capacity;
 use crate::public::workloads::rollout::deploy::content_hash;
+use crate::public::workloads::rollout::refusals::capacity;
 use crate::{Api, Fault, Progress, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;

@@ -1,7 +1,7 @@
 //! The data that the loss of nodes would cost, and the time that its recovery took in drills.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::drill::DrillRecord;
+use nodectl_model::app::backup::drill::DrillRecord;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backup::built_in::holder_in;
 use nodectl_model::cluster::node::Node;

@@ -11,7 +11,7 @@ use super::workloads::target;
 use crate::{Api, Fault, tenant};
 use nodectl_controller::drills::{self, Driller};
 use nodectl_model::ClusterState;
-use nodectl_model::app::drill::{Drill, DrillTarget};
+use nodectl_model::app::backup::drill::{Drill, DrillTarget};
 use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 

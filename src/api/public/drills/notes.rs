@@ -1,7 +1,7 @@
 //! States the limits of a drill's evidence, so that a pass is not taken for more than it shows.
 
 use nodectl_model::app::Check;
-use nodectl_model::app::drill::DrillTarget;
+use nodectl_model::app::backup::drill::DrillTarget;
 use nodectl_model::app::volume::Source;
 
 pub(super) fn limits(target: &DrillTarget, has_passed: bool, loaded_dumps: &[String]) -> Vec<String> {

@@ -6,7 +6,7 @@ use nodectl_agent::task::Run;
 use nodectl_controller::backups::Access;
 use nodectl_controller::drills::Driller;
 use nodectl_model::ClusterState;
-use nodectl_model::app::drill::{Drill, DrillTarget, Verdict};
+use nodectl_model::app::backup::drill::{Drill, DrillTarget, Verdict};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::Subject;
 use nodectl_model::ids::{Digest, NodeId};

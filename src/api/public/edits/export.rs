@@ -7,7 +7,7 @@ use nodectl_model::app::Release;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::describe::differences;
 use nodectl_model::app::edit::Edit;
-use nodectl_model::app::passwords;
+use nodectl_model::app::secret::passwords;
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::built::{PROCESSES_LABEL, REVISION_LABEL};
 use nodectl_model::manifest::edit::Draft;

@@ -1,6 +1,6 @@
 //! Renames an app. `model::apply::rename` makes the change; this checks the things that only a server knows.
 
-use crate::public::workloads::rollout::capacity;
+use crate::public::workloads::rollout::refusals::capacity;
 use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_controller::backups::operation::Operation;
@@ -79,7 +79,7 @@ fn check_no_last_copy(state: &ClusterState, app: &AppKey) -> Result<(), Fault> {
             "cannot rename app {app}, because that would delete the only available copy of volume {}: fail \
              over first, with `{} backups restore {}`",
             record.key,
-            nodectl_model::app::copies::program(app),
+            nodectl_model::app::volume::copies::program(app),
             record.key
         ))),
         None => Ok(()),

@@ -2,11 +2,11 @@
 
 use super::domains::{self, NewDomains};
 use super::{base_release, keep};
-use crate::public::workloads::rollout::capacity;
 use crate::public::workloads::rollout::deploy::{Prepared, content_hash};
-use crate::public::workloads::rollout::exposed_routes;
-use crate::public::workloads::rollout::left_volumes;
 use crate::public::workloads::rollout::plan::{foresee, image_difference, to_plan_differences};
+use crate::public::workloads::rollout::refusals::capacity;
+use crate::public::workloads::rollout::refusals::exposed_routes;
+use crate::public::workloads::rollout::refusals::left_volumes;
 use crate::public::workloads::rollout::route_change;
 use crate::public::workloads::status::show;
 use crate::transaction::Transaction;

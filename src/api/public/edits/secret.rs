@@ -3,7 +3,7 @@
 use super::app_key;
 use crate::public::workloads::configuration::{config, config_write, database_variables};
 use crate::public::workloads::rollout::redeploy::Roll;
-use crate::public::workloads::rollout::release_changes;
+use crate::public::workloads::rollout::reports::release_changes;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;

@@ -1,8 +1,8 @@
 //! Describes the roles and states of a database's members for people.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::program;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::Database;
 use nodectl_model::database::protocol::{Report, State};

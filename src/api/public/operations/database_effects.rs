@@ -7,7 +7,7 @@ use crate::public::workloads::rollout::redeploy::Roll;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::database::admin::{self, COUNT_ROWS, LogicalDatabase, MAINTENANCE};
-use nodectl_model::database::login::{self, TEMPORARY_USER_PREFIX};
+use nodectl_model::database::users::login::{self, TEMPORARY_USER_PREFIX};
 use nodectl_model::database::{APP_DATABASE, APP_USER, Database};
 use nodectl_model::ids::AppKey;
 use nodectl_model::operation::{Operation, Rollout};

@@ -7,7 +7,7 @@ use crate::{Api, Fault, tenant};
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::database::APP_USER;
-use nodectl_model::database::login::TEMPORARY_USER_PREFIX;
+use nodectl_model::database::users::login::TEMPORARY_USER_PREFIX;
 use nodectl_model::operation::{DatabasePassword, Operation, Plan};
 use nodectl_operations::database::password::apps_with_login;
 use nodectl_operations::effect;

@@ -3,8 +3,8 @@
 use super::volume_copy::{Relay, request_for};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::standby::{PREFIX, Standby};
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::standby::{PREFIX, Standby};
 use nodectl_operations::Reply;
 use nodectl_operations::effect::StandbyEffect;
 use nodectl_operations::standby::address;

@@ -1,7 +1,7 @@
 //! Builds an app's kept source on the current stacks, and deploys the image with the app's current settings.
 
 use crate::public::workloads::rollout::deploy::{check_platform, content_hash};
-use crate::public::workloads::rollout::{capacity, privileges};
+use crate::public::workloads::rollout::refusals::{capacity, privileges};
 use crate::public::workloads::status::show;
 use crate::public::workloads::target;
 use crate::stream::Reply;

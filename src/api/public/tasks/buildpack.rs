@@ -2,7 +2,7 @@
 
 use super::app_secrets;
 use crate::host::Host;
-use crate::public::workloads::rollout::privileges;
+use crate::public::workloads::rollout::refusals::privileges;
 use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_build::buildpack::{CurrentSite, NODE_VERSION_LABEL, Request, SITE_DIRECTORY_LABEL};

@@ -148,7 +148,9 @@ fn from_wire(message: v1::SelfServicePolicy, current: &Policy) -> Result<Policy,
 
     let role = match message.role {
         0 => current.role,
-        role => convert::tenant::role(role, "role").map_err(|error| Fault::Invalid(error.to_string()))?,
+        role => {
+            convert::cluster::tenant::role(role, "role").map_err(|error| Fault::Invalid(error.to_string()))?
+        }
     };
     Ok(Policy {
         is_on: message.is_on,

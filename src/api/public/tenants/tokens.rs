@@ -72,7 +72,7 @@ impl v1::tokens_server::Tokens for Api {
 impl Api {
     async fn make_token(&self, message: v1::CreateTokenRequest) -> Result<v1::CreateTokenReply, Fault> {
         let gate = self.gatekeeper()?;
-        let kind = convert::members::token_kind(message.kind, "kind")
+        let kind = convert::cluster::members::token_kind(message.kind, "kind")
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         if message.uses == Some(0) {
             return Err(Fault::Invalid("--uses must be at least 1; omit it for unlimited uses".into()));
@@ -197,9 +197,8 @@ fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option
 
     let role = match requested.role {
         0 => Role::Deployer,
-        role => {
-            convert::tenant::role(role, "grant.role").map_err(|error| Fault::Invalid(error.to_string()))?
-        }
+        role => convert::cluster::tenant::role(role, "grant.role")
+            .map_err(|error| Fault::Invalid(error.to_string()))?,
     };
 
     let app = requested.app.as_deref().map(AppName::new).transpose();

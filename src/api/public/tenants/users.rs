@@ -86,8 +86,8 @@ impl Api {
 
     pub(super) async fn change_role(&self, request: v1::SetRoleRequest) -> Result<v1::SetRoleReply, Fault> {
         let tenant = addressed_tenant(&request.tenant)?;
-        let role =
-            convert::tenant::role(request.role, "role").map_err(|error| Fault::Invalid(error.to_string()))?;
+        let role = convert::cluster::tenant::role(request.role, "role")
+            .map_err(|error| Fault::Invalid(error.to_string()))?;
         let state = self.view(false).await?.state;
         let user = find_user(users_of(&state, tenant.as_ref()), &request.user)?;
         let (tenant, app) = choose_grant(user, tenant.as_ref(), &request.app, request.is_tenant_role)?;

@@ -1,6 +1,8 @@
 //! The Apps service: deploy, scale, restart, stop, start, remove and status watches.
 
-use super::rollout::{capacity, privileges, redeploy, socket_io};
+use super::rollout::redeploy;
+use super::rollout::refusals::{capacity, privileges};
+use super::rollout::reports::socket_io;
 use super::status::watch::{Progress, Query, StatusWatch};
 use super::target;
 use crate::stream::Reply;
@@ -220,7 +222,7 @@ impl v1::apps_server::Apps for Api {
         let (app, mut notes) = self.find(read_view).await?;
         let is_surplus = |it: &Instance| counts.get(&it.process).is_some_and(|count| it.slot > *count);
         notes.extend(self.replacement_notes(&self.store.view().state, &app, None, &is_surplus).await);
-        notes.extend(super::rollout::reverted::warning(&self.store.view().state, &app));
+        notes.extend(super::rollout::reports::reverted::warning(&self.store.view().state, &app));
         let state = self.store.view().state;
         if let Some(release) = state.app(&app).and_then(|app| target::release_of(&state, app)) {
             let sticky = socket_io::warning(&*self.host, &release.image, &release.spec, |name, _| {
@@ -261,12 +263,13 @@ impl v1::apps_server::Apps for Api {
         let app = self.find(read_view).await?;
         let is_restarted = |instance: &Instance| target::matches(&target, instance);
         let mut notes = self.replacement_notes(&self.store.view().state, &app, None, &is_restarted).await;
-        notes.extend(super::rollout::reverted::warning(&self.store.view().state, &app));
+        notes.extend(super::rollout::reports::reverted::warning(&self.store.view().state, &app));
         let outdated = redeploy::outdated_secrets_warning(&self.store.view().state, &app);
         notes.extend(outdated.map(|text| format!("warning: {text}")));
         let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };
         let waiting =
-            super::rollout::capacity::check_restart(&self.store.shared_view().state, &app, &action).await?;
+            super::rollout::refusals::capacity::check_restart(&self.store.shared_view().state, &app, &action)
+                .await?;
         let reply = self.change(action).await?;
 
         let postponed = nodectl_scheduler::explain::postponed(&self.store.shared_view().state, &app);

@@ -4,8 +4,8 @@
 use crate::auth;
 use crate::sensitive::{HIDDEN, hide_spec};
 use nodectl_model::ClusterState;
-use nodectl_model::app::concealed::CONCEALED;
 use nodectl_model::app::describe::{self, Difference};
+use nodectl_model::app::secret::concealed::CONCEALED;
 use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{AppKey, AppName, TenantName};

@@ -7,7 +7,7 @@ use crate::failure::from_status;
 use crate::output::{Cell, Out, Table, Tone, plain, units};
 use crate::views;
 use clap::Args;
-use nodectl_model::app::layer_files::is_trash_name;
+use nodectl_model::app::volume::layer_files::is_trash_name;
 use nodectl_proto::rpc;
 use nodectl_proto::v1;
 use serde::Serialize;

@@ -1,7 +1,7 @@
 //! The default `web` command of `dev --no-isolation`.
 
+use nodectl_project::languages::python;
 use nodectl_project::listing::Listing;
-use nodectl_project::python;
 use std::collections::BTreeMap;
 use std::path::Path;
 

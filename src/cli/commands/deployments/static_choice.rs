@@ -3,9 +3,9 @@
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
 use crate::output::states;
+use nodectl_project::languages::package::Package;
 use nodectl_project::languages::{self, Page};
 use nodectl_project::listing::Listing;
-use nodectl_project::package::Package;
 use nodectl_project::source::{confine, find_dockerfile, read_text};
 use nodectl_project::unmarked;
 use nodectl_proto::v1;

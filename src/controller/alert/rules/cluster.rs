@@ -3,7 +3,7 @@
 use super::{Inputs, Observation, ZONE_DOWN};
 use crate::alert::describe_down_apps;
 use crate::alert::records::Alert;
-use nodectl_model::app::copies::program;
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::cluster::condition::{Condition, Kind};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{NodeId, Zone};

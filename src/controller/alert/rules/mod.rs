@@ -192,7 +192,9 @@ pub fn fix(alert: &Alert) -> String {
     };
 
     match &alert.app {
-        Some(app) => fix.replace("`nodectl ", &format!("`{} ", nodectl_model::app::copies::program(app))),
+        Some(app) => {
+            fix.replace("`nodectl ", &format!("`{} ", nodectl_model::app::volume::copies::program(app)))
+        }
         None => fix,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Inputs, Observation};
 use crate::alert::records::Alert;
-use nodectl_model::app::standby::Phase;
+use nodectl_model::app::volume::standby::Phase;
 use nodectl_scheduler::standby::{explain, groups};
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use crate::pages::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, Bytes, badge, link, prose, section, time};
 use maud::{Markup, html};
-use nodectl_model::app::layer_files::is_trash_name;
+use nodectl_model::app::volume::layer_files::is_trash_name;
 use nodectl_proto::{rpc, v1};
 use std::collections::BTreeMap;
 use tonic::Status;

@@ -5,8 +5,8 @@ use crate::ClusterState;
 use crate::app::config::{ConfigKey, Origin};
 use crate::app::secret::{SecretId, SecretRef};
 use crate::app::{AppSpec, ProcessSpec, Release};
-use crate::apply::own_secrets::own_secrets;
 use crate::apply::restore::own_variables;
+use crate::apply::secrets::own_secrets::own_secrets;
 use crate::database::rollback::config_of_manifest;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
 //! Gives an old release the volumes that the app mounts now. Start at [`keep`].
 
 use crate::ClusterState;
-use crate::app::separate_volumes::has_several_instances;
 use crate::app::volume::Mount;
+use crate::app::volume::separate_volumes::has_several_instances;
 use crate::app::{AppSpec, ProcessSpec};
 use crate::ids::{AppKey, ProcessName};
 use crate::project::main_process;

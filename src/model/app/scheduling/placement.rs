@@ -52,7 +52,7 @@ pub struct Placement {
     pub reschedule: Duration,
     /// The manifest sets `reschedule` to the default value, which then holds for a node that is gone too.
     pub pins_default_reschedule: bool,
-    pub standby: Option<crate::app::standby::StandbySpec>,
+    pub standby: Option<crate::app::volume::standby::StandbySpec>,
 }
 
 impl Placement {

@@ -11,8 +11,8 @@ mod checks;
 
 use super::Effects;
 use crate::app::config::ConfigKey;
-use crate::app::trash::DeletedVolume;
 use crate::app::volume::VolumeRecord;
+use crate::app::volume::trash::DeletedVolume;
 use crate::app::{App, Deployment, Release, files};
 use crate::cluster::features::LEVEL_8;
 use crate::cluster::settings::SettingChange;

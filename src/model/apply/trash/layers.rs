@@ -1,7 +1,7 @@
-//! Enters the writable layers that nodes keep in the trash. See `app/layer_files.rs`.
+//! Enters the writable layers that nodes keep in the trash. See `app/volume/layer_files.rs`.
 
-use crate::app::layer_files::{KeptLayer, is_within, superseded, trash_name};
-use crate::app::trash::DeletedVolume;
+use crate::app::volume::layer_files::{KeptLayer, is_within, superseded, trash_name};
+use crate::app::volume::trash::DeletedVolume;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::apply::Effects;
 use crate::cluster::features::LEVEL_8;

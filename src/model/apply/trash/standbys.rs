@@ -4,9 +4,9 @@
 //! the entries if the volumes' own node turns out to have the data.
 
 use super::{Effects, volume_event};
-use crate::app::standby::{Phase, Standby};
-use crate::app::trash::DeletedVolume;
 use crate::app::volume::VolumeRecord;
+use crate::app::volume::standby::{Phase, Standby};
+use crate::app::volume::trash::DeletedVolume;
 use crate::command::Rejection;
 use crate::state::ClusterState;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Deleting, undeleting, purging and resetting volumes.
 
 use super::*;
-use crate::app::trash::{RETENTION, StagedCopy};
 use crate::app::volume::VolumeKey;
+use crate::app::volume::trash::{RETENTION, StagedCopy};
 use crate::cluster::Maintenance;
 use crate::command::{Action, Command, NodeFacts};
 use crate::ids::{AppName, NodeId, ProcessName};

@@ -118,7 +118,7 @@ pub struct Operator {
     pub ended_sessions: Vec<u64>,
     /// That of its token, which it may outlast.
     pub sponsor: Option<Account>,
-    pub key: Option<super::key_rotation::LoginKey>,
+    pub key: Option<super::keys::key_rotation::LoginKey>,
 }
 
 /// The role that a joining node asks for.

@@ -258,7 +258,7 @@ fn joined_node_has_no_capacity_until_it_registers() {
 mod key_rotation {
     use super::*;
     use crate::cluster::Maintenance;
-    use crate::cluster::key_rotation::{
+    use crate::cluster::keys::key_rotation::{
         Certificate, KeyChange, LeaderFacts, LoginKey, Phase, Step, Successor,
     };
 

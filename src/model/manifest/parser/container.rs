@@ -1,9 +1,10 @@
 //! Process keys that mirror `docker run` flags. Each is declared once, in the table below.
 
 use super::networking::udp;
+use super::project;
 use super::reader::{Field, Section};
-use super::volumes::size_of;
-use super::{files, project};
+use super::storage::files;
+use super::storage::volumes::size_of;
 use crate::app::ContainerOptions;
 use crate::app::restart::Restart;
 use crate::resources::Bytes;

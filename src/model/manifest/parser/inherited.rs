@@ -3,7 +3,7 @@
 //! `app::environment` compares them with production's.
 
 use super::reader::{ManifestError, Reader};
-use crate::app::database_url::database_in;
+use crate::app::secret::database_url::database_in;
 use crate::ids::AppName;
 use std::collections::BTreeMap;
 use std::sync::Arc;

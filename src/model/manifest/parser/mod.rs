@@ -10,7 +10,6 @@
 //! rejected by name. `reader.rs` walks the tables; the other files define the keys.
 
 mod alert;
-mod backup;
 mod build;
 pub mod built;
 mod cache;
@@ -18,9 +17,7 @@ mod config;
 mod container;
 pub(super) mod databases;
 mod environment;
-mod files;
 pub(super) mod health;
-pub mod image_volumes;
 pub mod inherited;
 pub(super) mod job;
 mod key_list;
@@ -38,8 +35,7 @@ mod secrets;
 mod shell;
 pub(super) mod signal;
 pub mod site;
-mod standby;
-pub(super) mod volumes;
+pub(super) mod storage;
 
 pub use build::SourceBuild;
 pub(crate) use container::describe as describe_container;
@@ -264,7 +260,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         metadata: Default::default(),
     };
     job::read(top, &mut spec, &mut notes);
-    spec.stored_files = files::read_stored(top, &spec);
+    spec.stored_files = storage::files::read_stored(top, &spec);
     site::read_spa(top, &mut spec);
     networking::public::read(top, &mut spec, &mut notes);
     networking::udp::check(top, &spec, &mut notes);
@@ -491,7 +487,7 @@ fn read_deploy(top: &Section<'_>, notes: &mut Vec<String>) -> DeployPolicy {
 
 /// Checks across processes: volume ownership, affinities and the deploy strategy.
 fn check_together(top: &Section<'_>, app: &AppName, processes: &BTreeMap<ProcessName, Process>) {
-    volumes::check_owners(top, processes);
+    storage::volumes::check_owners(top, processes);
     rollout::release::check_one_runs_once(top, processes);
 
     let placements = processes.iter().map(|(name, p)| (name.clone(), &p.spec.placement)).collect();

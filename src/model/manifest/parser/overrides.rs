@@ -1,7 +1,7 @@
 //! `deploy --env` and `--volume`: changes to a spec that come from the command line.
 
 use super::resolve::primary_process;
-use super::volumes;
+use super::storage::volumes;
 use crate::app::AppSpec;
 use crate::app::config::check_variable;
 use crate::app::placement::Extent;

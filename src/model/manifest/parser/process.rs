@@ -194,7 +194,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     }
     spec.priority = section.get("priority").and_then(|field| read_priority(&field));
     if let Some(field) = section.get("volumes") {
-        (spec.mounts, spec.backups) = super::volumes::read(&field);
+        (spec.mounts, spec.backups) = super::storage::volumes::read(&field);
     }
 
     if let Some(field) = section.get("secrets") {
@@ -223,8 +223,8 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         );
     }
 
-    super::standby::check_volumes(section, &spec);
-    super::files::check_against_mounts(section, &spec);
+    super::storage::standby::check_volumes(section, &spec);
+    super::storage::files::check_against_mounts(section, &spec);
     super::rollout::uptest::read(section, &mut spec);
     super::scheduling::autoscale::read(name, section, &mut spec, &mut defaults);
     Process { spec, defaults, checks_port, line: section.line }

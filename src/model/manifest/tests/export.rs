@@ -85,7 +85,7 @@ fn the_samples_use_every_key_that_a_release_stores() {
         route::ROUTE_KEYS,
         networking::tcp::TCP_KEYS,
         rollout::deploy::DEPLOY_KEYS,
-        volumes::VOLUME_KEYS,
+        storage::volumes::VOLUME_KEYS,
     ];
 
     let keys = tables.iter().flat_map(|table| table.known).copied();

@@ -1,7 +1,7 @@
 //! Rewrites the settings that the author of a Compose file would correct, since a template's user cannot edit it.
 
 use crate::compose::Outcome::Changed;
-use crate::compose::directory::{is_database_file, is_file_name};
+use crate::compose::storage::directory::{is_database_file, is_file_name};
 use crate::compose::yaml::{entries_mut, items, take};
 use crate::compose::{KeyReport, Source};
 use serde_json::Value;

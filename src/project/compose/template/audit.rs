@@ -6,7 +6,7 @@ use super::Instance;
 use crate::compose::yaml::{entries, items};
 use crate::compose::{App, Project};
 use crate::source::normalize;
-use nodectl_model::app::passwords::PASSWORD_BYTES_MIN;
+use nodectl_model::app::secret::passwords::PASSWORD_BYTES_MIN;
 use serde_json::Value;
 use std::path::Path;
 

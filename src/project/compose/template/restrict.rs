@@ -3,7 +3,7 @@
 use super::hosts::{Exposure, Hosts};
 use crate::compose::Outcome::{self, Changed, Refused, Unsupported};
 use crate::compose::app::push;
-use crate::compose::directory::is_file_name;
+use crate::compose::storage::directory::is_file_name;
 use crate::compose::storage::is_system_path;
 use crate::compose::yaml::{entries, entries_mut, is_true, items, take};
 use crate::compose::{KeyReport, Source};

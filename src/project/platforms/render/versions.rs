@@ -2,7 +2,7 @@
 
 use super::build::Service;
 use crate::compose::Outcome;
-use crate::node_version;
+use crate::languages::node_version;
 use crate::platforms::deployment::App;
 use regex::Regex;
 

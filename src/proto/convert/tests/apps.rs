@@ -107,7 +107,7 @@ pub(super) fn placement() -> impl Strategy<Value = Placement> {
                     exclusive,
                     reschedule,
                     pins_default_reschedule: reschedule == Placement::default().reschedule,
-                    standby: exclusive.then(|| nodectl_model::app::standby::StandbySpec {
+                    standby: exclusive.then(|| nodectl_model::app::volume::standby::StandbySpec {
                         max_loss: Some(reschedule),
                         ..Default::default()
                     }),

@@ -6,7 +6,7 @@ use super::{
     app_key, at, config_key, counts, data_key, digests, label, node_ids, resources, sealed, secret_id, text,
     texts,
 };
-use nodectl_model::app::layer_files::{DataPath, KeptLayer, LayerFiles};
+use nodectl_model::app::volume::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::cluster::members::{RequestedRole, Timing, Token, TokenKind};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::{Holder, NodeHealth, Session, condition};
@@ -212,8 +212,8 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
                 holder: down_since.map(|fenced_until| Holder { session: Session(modified), fenced_until }),
                 duplicate_refused_at: drain_deadline,
                 absence: down_since.map(|_| match draining {
-                    true => nodectl_model::cluster::absence::Absence::Planned,
-                    false => nodectl_model::cluster::absence::Absence::Gone,
+                    true => nodectl_model::cluster::node::absence::Absence::Planned,
+                    false => nodectl_model::cluster::node::absence::Absence::Gone,
                 }),
                 handover: draining.then(|| nodectl_model::cluster::handover::Handover {
                     instances: [nodectl_model::ids::InstanceId(modified)].into(),

@@ -1,8 +1,8 @@
 //! The layers that nodes keep: their entries in the trash, and the placement of the volumes that take their files.
 
 use crate::testing::{World, key};
-use nodectl_model::app::layer_files::{DataPath, KeptLayer, LayerFiles};
-use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::app::volume::layer_files::{DataPath, KeptLayer, LayerFiles};
+use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::cluster::node::NodeStatus;

@@ -3,7 +3,7 @@
 use crate::testing::{World, key};
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretRef};
-use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::cluster::settings::SettingChange;

@@ -1,7 +1,7 @@
 //! The model's rules for projects.
 
 use crate::testing::{World, key};
-use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;

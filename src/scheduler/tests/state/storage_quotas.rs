@@ -1,7 +1,7 @@
 //! Tests of the quotas on builds, images and volumes, on the real state machine.
 
 use super::tenants::{Cluster, MB, Outcome, app, assert_refused, name, set_image};
-use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{Digest, ReleaseNumber};

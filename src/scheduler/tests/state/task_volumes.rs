@@ -2,8 +2,8 @@
 
 use crate::jobs::{Draft, Planner};
 use crate::testing::{World, key};
-use nodectl_model::app::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::app::volume::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::app::{ProcessSpec, Release};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::Action;

@@ -1,8 +1,8 @@
 //! A volume without an instance stays in use while its app can start one.
 
 use crate::testing::{World, key};
-use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::cluster::node::NodeStatus;

@@ -8,8 +8,8 @@ pub use projects::{Projects, install};
 
 use super::disks::Data;
 use super::{Cluster, Operations, Proposer, apps};
-use nodectl_model::app::standby::Standby;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::standby::Standby;
 use nodectl_model::command::{self, Action};
 use nodectl_model::ids::{AppKey, NodeId, NodeName};
 use nodectl_model::operation::Rollout;

@@ -2,7 +2,7 @@
 
 use crate::public::projects::record;
 use crate::public::workloads::rollout::deploy::content_hash;
-use crate::public::workloads::rollout::privileges;
+use crate::public::workloads::rollout::refusals::privileges;
 use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault};

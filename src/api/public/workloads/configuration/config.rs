@@ -4,7 +4,7 @@ use super::passwords::ConfigUpdate;
 use super::{config_write, database_variables};
 use crate::public::edits::variables;
 use crate::public::workloads::rollout::redeploy::Roll;
-use crate::public::workloads::rollout::release_changes;
+use crate::public::workloads::rollout::reports::release_changes;
 use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, auth, tenant};

@@ -5,7 +5,7 @@ use crate::transaction::Transaction;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::{ConfigKey, Origin, Owner, check_variable, is_secret_description};
-use nodectl_model::app::passwords::password_in;
+use nodectl_model::app::secret::passwords::password_in;
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue, VALUE_BYTES_MAX};
 use nodectl_model::app::{AppSpec, ProcessSpec, Release};
 use nodectl_model::cluster::features::LEVEL_8;

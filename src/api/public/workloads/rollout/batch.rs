@@ -4,8 +4,8 @@
 //! the others, which may free the quota, port, host or capacity that it needs.
 
 use super::deploy::Prepared;
-use super::exposed_routes;
 use super::moved_tags::TagReport;
+use super::refusals::exposed_routes;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
@@ -132,7 +132,7 @@ fn read_entries(requests: Vec<v1::DeployRequest>) -> Result<Vec<Entry>, Fault> {
         let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
         let mut manifest = manifest::parse_environment(&source.file_name, &source.text, environment)
             .map_err(Fault::Manifest)?;
-        manifest.follow_renamed(&super::environments::context_of(&request).renamed_apps);
+        manifest.follow_renamed(&super::refusals::environments::context_of(&request).renamed_apps);
 
         let key = AppKey { tenant: tenant(&request.tenant)?, app: manifest.app };
         auth::check_app(&key)?;

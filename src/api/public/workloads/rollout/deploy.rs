@@ -4,12 +4,12 @@ pub(crate) use super::deploy_source::app_of_image;
 pub(crate) use nodectl_model::app::prepare::{check_not_leaving, check_platform};
 pub use nodectl_proto::hash::content_hash;
 
-use super::capacity;
 use super::deploy_source::{By, DeploySource};
-use super::exposed_routes;
 use super::image_volumes::{Deployed, ImageVolumes};
 use super::moved_tags::{self, TagReport};
 use super::patch;
+use super::refusals::capacity;
+use super::refusals::exposed_routes;
 use super::route_change;
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::public::workloads::configuration::references;
@@ -86,11 +86,11 @@ impl Api {
             if prepared.image.as_str() == UNBUILT_IMAGE {
                 return Err(Fault::Invalid("only a plan can do without an image: build it first".into()));
             }
-            super::left_volumes::check(&prepared, request.leave_volumes)?;
-            super::former_name::check(&prepared, request.leave_volumes)?;
+            super::refusals::left_volumes::check(&prepared, request.leave_volumes)?;
+            super::refusals::former_name::check(&prepared, request.leave_volumes)?;
             exposed_routes::check(&prepared, exposed_routes::occasion(&request))?;
             Box::pin(self.check_health_hosts(&prepared)).await?;
-            super::environments::check_consent(&prepared, request.replace_environment)?;
+            super::refusals::environments::check_consent(&prepared, request.replace_environment)?;
             if let Some(refusal) = tag.refusal(&prepared, request.reset_scale) {
                 return Err(Fault::Conflict(refusal));
             }
@@ -110,7 +110,7 @@ impl Api {
             }
             if request.refuse_if_superseded {
                 // Copying the image may have taken minutes.
-                super::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
+                super::refusals::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
             }
 
             let grant = crate::public::workloads::configuration::build_secrets::plan_grant(
@@ -251,9 +251,9 @@ impl Api {
         state.check_not_database(&app)?;
         check_not_leaving(&state, &app)?;
         if request.refuse_if_superseded {
-            super::superseded::check(&state, &app, &record.digest)?;
+            super::refusals::superseded::check(&state, &app, &record.digest)?;
         }
-        let environment = super::environments::select(&state, &app, &mut deploy_source, &request)?;
+        let environment = super::refusals::environments::select(&state, &app, &mut deploy_source, &request)?;
         let passwords = self.take_flag_passwords(&state, &app, &record.digest, &mut request.env)?;
         let state = passwords.transaction.state().clone();
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
@@ -299,7 +299,7 @@ impl Api {
         use_stored_files(&mut resolved.spec, &request.stored_files)?;
         match preview {
             Some(preview) => resolved.notes.extend(preview.apply(&mut resolved.spec)),
-            None => super::privileges::check(&state, &app, &resolved.spec)?,
+            None => super::refusals::privileges::check(&state, &app, &resolved.spec)?,
         }
         if from != SpecFrom::Edit {
             let check = self.check_site_files(&state, &app, (&record.digest, &image), &resolved.spec.routes);
@@ -322,7 +322,9 @@ impl Api {
         let changes_settings =
             from == SpecFrom::Edit || request.patch.as_ref().is_some_and(|it| !it.takes_image);
         state.settle_task_volumes(&mut resolved.spec, current.filter(|_| changes_settings).map(|it| &**it));
-        resolved.notes.extend(super::task_volumes::entrypoint_note(&resolved.spec, &image.entrypoint));
+        resolved
+            .notes
+            .extend(super::reports::task_volumes::entrypoint_note(&resolved.spec, &image.entrypoint));
         Box::pin(self.check_stored_files(&state, &app, &resolved.spec)).await?;
         deploy_source.check_network(
             &state,
@@ -373,9 +375,10 @@ impl Api {
         );
         notes.extend(spec_notes(&state, &app, &spec, request.reset_scale));
         notes.extend(state.sharing_warnings(&app, &spec));
-        let sticky = super::socket_io::warning(&*self.host, &record.digest, &spec, |name, process| {
-            scaled.map_or(process.count, |app| app.count(name, process))
-        });
+        let sticky =
+            super::reports::socket_io::warning(&*self.host, &record.digest, &spec, |name, process| {
+                scaled.map_or(process.count, |app| app.count(name, process))
+            });
         notes.extend(sticky.await.map(|text| format!("warning: {text}")));
         notes.extend(kept.notes);
 
@@ -420,10 +423,10 @@ impl Api {
         let is_replaced = |instance: &Instance| {
             !keeps_instances && state.release(&app, instance.release).is_some_and(|it| it.hash != hash)
         };
-        notes.extend(super::reverted::warning(&state, &app));
+        notes.extend(super::reports::reverted::warning(&state, &app));
         notes.extend(self.replacement_notes(&state, &app, Some(&*spec), &is_replaced).await);
         if state.instances_of(&app).any(|instance| is_replaced(instance)) {
-            notes.extend(super::kills::note_for_next_deploy(&self.store.view(), &app));
+            notes.extend(super::reports::kills::note_for_next_deploy(&self.store.view(), &app));
         }
         let action = Action::Deploy {
             app: app.clone(),

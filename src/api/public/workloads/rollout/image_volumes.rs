@@ -7,7 +7,7 @@ use crate::public::images::carry_over::on_disk;
 use crate::{Api, Fault};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
-use nodectl_model::app::layer_files::is_within;
+use nodectl_model::app::volume::layer_files::is_within;
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::ids::{AppKey, Digest};
 use nodectl_model::instance::Instance;

@@ -1,7 +1,7 @@
 //! Previews a deploy: prepares it as usual and runs the scheduler without proposing anything.
 
-use super::capacity;
 use super::deploy::Prepared;
+use super::refusals::capacity;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::{Difference, Line, differences};
@@ -135,9 +135,9 @@ impl Api {
 
         let tag = self.follow_tag(&mut request).await?;
         let v1::DeployRequest { values, reset_scale, .. } = request;
-        let occasion = super::exposed_routes::occasion(&request);
+        let occasion = super::refusals::exposed_routes::occasion(&request);
         let prepared = self.prepare_deploy(request).await?;
-        super::exposed_routes::check(&prepared, occasion)?;
+        super::refusals::exposed_routes::check(&prepared, occasion)?;
         let refusal = tag.refusal(&prepared, reset_scale);
         let (mut plan, _) = self.plan_prepared(prepared, values, true).await?;
         tag.add_to(&mut plan, refusal);
@@ -151,7 +151,7 @@ impl Api {
         values: bool,
         is_deployed: bool,
     ) -> Result<(v1::PlanReply, ClusterState), Fault> {
-        let left_volumes = super::left_volumes::find(&prepared);
+        let left_volumes = super::refusals::left_volumes::find(&prepared);
         let joins = super::route_change::joins_deployment(&prepared);
         let Prepared {
             app: key, action, spec, hash, image, mut notes, environment_replacement, state, ..

@@ -1,9 +1,9 @@
 //! Creates releases after a config or secret change, keeping the current manifest, image and
 //! counts.
 
-use super::capacity;
 use super::deploy::MERGE_TRIES;
 use super::identical::release_hash;
+use super::refusals::capacity;
 use crate::public::workloads::status::show;
 use crate::public::workloads::target;
 use crate::transaction::Transaction;
@@ -191,7 +191,7 @@ impl Api {
         for ((app, warnings), key) in rolled.iter_mut().zip(warnings).zip(touched) {
             if let Some(What::Started(rollout)) = &mut app.what {
                 rollout.warnings = warnings;
-                rollout.warnings.extend(super::reverted::warning(&state, key));
+                rollout.warnings.extend(super::reports::reverted::warning(&state, key));
             }
         }
         Ok(rolled)

@@ -1,9 +1,10 @@
 //! Lists, compares and rolls back releases.
 
 use super::plan::{image_difference, to_plan_differences};
+use super::refusals::privileges;
+use super::reports::{release_changes, restore_points};
 use super::rollback_target::{Choice, is_current, is_current_except_for_hash, kept_notes};
 use super::site_rollback::ExtendedSite;
-use super::{privileges, release_changes, restore_points};
 use crate::public::edits::keep;
 use crate::public::workloads::status::show;
 use crate::public::workloads::{redact, target};
@@ -90,7 +91,7 @@ impl Api {
         };
         let Choice { old, release, kept } = Box::pin(self.choose_rollback(state, app, request)).await?;
         let (number, is_edited, release) = (old.number, !Arc::ptr_eq(&old, &release), &release);
-        let mut notes = Vec::from_iter(super::reverted::warning(state, &app.key));
+        let mut notes = Vec::from_iter(super::reports::reverted::warning(state, &app.key));
         if request.release.is_none() {
             let what =
                 if app.serving == Some(number) { "the current release" } else { "the previous release" };
@@ -158,8 +159,13 @@ impl Api {
             false => Action::Rollback { app: app.key.clone(), release: number, force: request.force },
         };
         if !skips_command {
-            Box::pin(super::capacity::check_before_release_command(state, &app.key, &release.spec, &action))
-                .await?;
+            Box::pin(super::refusals::capacity::check_before_release_command(
+                state,
+                &app.key,
+                &release.spec,
+                &action,
+            ))
+            .await?;
         } else if release.spec.release_command().is_some() && request.restore_point.is_empty() {
             notes.push(super::rollback_target::skipped_command_note(&format!("v{number}")));
         }

@@ -4,9 +4,9 @@ use super::deploy::content_hash;
 use super::releases::release;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::program;
 use nodectl_model::app::edit::Metadata;
 use nodectl_model::app::rollback::{self, Kept, Purpose, Target};
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::app::{App, AppSpec, Release};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::ids::{AppKey, Digest, ReleaseNumber};
@@ -79,7 +79,7 @@ impl Api {
 pub(super) fn kept_notes(kept: &Kept) -> Vec<String> {
     let mut notes = Vec::new();
     for (kind, names) in kept.by_kind() {
-        let names = super::release_changes::limited(names.iter().cloned().collect()).join(", ");
+        let names = super::reports::release_changes::limited(names.iter().cloned().collect()).join(", ");
         notes.push(format!("keeping the present {kind}: {names}"));
     }
     if let Some(note) = notes.first_mut().filter(|_| has_flag(kept)) {

@@ -5,7 +5,7 @@ use crate::{Api, auth};
 use futures_util::future::join_all;
 use nodectl_controller::history::reliance;
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::program;
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::database::activity::Activity;
 use nodectl_model::ids::{AppKey, TenantName};
 

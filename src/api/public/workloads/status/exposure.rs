@@ -4,7 +4,7 @@ use crate::host::Host;
 use crate::public::images::carry_over::on_disk;
 use nodectl_build::buildpack::exposure;
 use nodectl_model::app::Release;
-use nodectl_project::php;
+use nodectl_project::languages::php;
 use std::time::Duration;
 
 /// `status` has to answer even if the image must be unpacked first.

@@ -1,8 +1,10 @@
 //! Words the warnings about data outside volumes, with the commands that keep it. Pure.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::copies::program;
-use nodectl_model::app::layer_files::{DataPath, LayerFiles, NewVolume, is_within, most_wanted, trash_name};
+use nodectl_model::app::volume::copies::program;
+use nodectl_model::app::volume::layer_files::{
+    DataPath, LayerFiles, NewVolume, is_within, most_wanted, trash_name,
+};
 use nodectl_model::app::volume::{Mount, Source};
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::ids::ProcessName;

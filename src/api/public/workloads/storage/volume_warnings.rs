@@ -2,8 +2,8 @@
 
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
-use nodectl_model::app::copies::program;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::ids::{AppKey, NodeName};
 use nodectl_model::task::Task;
 pub(crate) use nodectl_operations::node_leave::{irreplaceable, last_copy};

@@ -66,7 +66,7 @@ pub(in crate::manifest::parser) fn read(section: &Section<'_>) -> Placement {
         placement.pins_default_reschedule = delay == Some(placement.reschedule);
         placement.reschedule = delay.unwrap_or(placement.reschedule);
     }
-    crate::manifest::parser::standby::read(section, &mut placement);
+    crate::manifest::parser::storage::standby::read(section, &mut placement);
     check_sense(section, &placement);
 
     placement

@@ -7,7 +7,7 @@ use nodectl_backup::postgres::{BackupEnd, Position, SEGMENT_BYTES};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::database::SUPERUSER;
 use nodectl_model::database::layout::SOCKET_DIR;
-use nodectl_model::database::login::DISABLE_SESSION_TIMEOUTS;
+use nodectl_model::database::users::login::DISABLE_SESSION_TIMEOUTS;
 use nodectl_runtime::{ExecSession, ExecSpec};
 use std::time::Duration;
 use tokio::io::{

@@ -5,7 +5,7 @@ use super::description::{
 };
 use super::file::{ClusterFile, Errors};
 use super::observe::Observed;
-use nodectl_model::app::passwords::password_in;
+use nodectl_model::app::secret::passwords::password_in;
 use nodectl_model::ingress::options::EAB_KEY;
 use nodectl_model::manifest::ManifestError;
 use nodectl_proto::v1::{self, PlanDifference, assumed_change::Kind, config_key::Owner};

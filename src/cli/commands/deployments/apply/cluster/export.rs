@@ -13,7 +13,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, plain};
 use crate::target::MANIFEST;
 use anyhow::Context;
-use nodectl_model::app::passwords::password_in;
+use nodectl_model::app::secret::passwords::password_in;
 use nodectl_model::manifest::TEXT_BYTES_MAX;
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
