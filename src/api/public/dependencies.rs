@@ -3,6 +3,7 @@
 //! A call authorizes only the caller's own app. The other tenant is never looked up, so no reply depends on
 //! whether it exists. `model::dependencies::change` has the rules.
 
+use super::dry_runs::{forecast, listed};
 use super::workloads::target;
 use crate::auth;
 use crate::{Api, Fault, tenant};
@@ -149,6 +150,7 @@ impl Api {
         let reply = self.store.propose(&self.by(), action).await?;
 
         let (state, key) = (self.view(false).await?.state, change.key());
+        forecast::add_effects(effects(&before, &state, &change));
         let between = state.requests_between(&key.consumer, &key.provider).into_iter();
         Ok(v1::DependencyList {
             dependencies: between
@@ -278,6 +280,48 @@ fn rollout(state: &ClusterState, key: &RequestKey) -> &'static str {
         Delivery::Waiting(_) => "waiting",
         Delivery::Outdated => "outdated",
     }
+}
+
+/// The sentences of a dry run. Both tenants may read these records.
+fn effects(before: &ClusterState, after: &ClusterState, change: &Change) -> Vec<String> {
+    let RequestKey { consumer, provider, .. } = change.key();
+    let [old, new] = [before, after].map(|state| state.requests_between(consumer, provider));
+    let subject = format!("{} on {}", full_name(consumer), full_name(provider));
+    let mut effects = Vec::new();
+
+    for (key, record) in &new {
+        if before.dependency_request(key).is_none_or(|old| old.status != record.status) {
+            effects.push(format!("The dependency of {subject}{} is {}.", key.scope(), record.status));
+        }
+    }
+    for (key, record) in &old {
+        let kept = after.dependency_request(key).map(|new| new.variables);
+        if kept.is_none() {
+            effects.push(format!("The dependency of {subject}{} is withdrawn.", key.scope()));
+        }
+        let deleted = listed(record.variables.difference(&kept.unwrap_or_default()));
+        effects.extend(deleted.map(|names| format!("Deletes the values {names}{}.", key.scope())));
+    }
+    if let Change::Approve { key, edit } | Change::SetValues { key, edit } = change {
+        let set = listed(edit.set.iter());
+        effects.extend(set.map(|names| format!("Sets the values {names}{}.", key.scope())));
+    }
+
+    let [was_open, is_open] = [old, new].map(|all| all.iter().any(|(_, it)| it.status == Answer::Approved));
+    if is_open && !was_open {
+        effects.push(format!(
+            "{} can connect to every port of {}.",
+            full_name(consumer),
+            full_name(provider)
+        ));
+    } else if was_open && !is_open && !after.has_allowance(consumer, provider) {
+        effects.push(format!(
+            "The connections of {} to {} are closed.",
+            full_name(consumer),
+            full_name(provider)
+        ));
+    }
+    effects
 }
 
 fn notes(before: &ClusterState, after: &ClusterState, change: &Change) -> Vec<String> {

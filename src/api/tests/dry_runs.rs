@@ -107,9 +107,9 @@ async fn dry_run_fails_as_its_call_would_and_for_a_method_with_outside_effects()
     let world = World::new().await;
     assert_eq!(dry_run(&world, rpc::apps::STOP, shop()).await.unwrap_err().code(), tonic::Code::NotFound);
 
-    let refusal = dry_run(&world, rpc::backups::SET_STORE, Default::default()).await.unwrap_err();
+    let refusal = dry_run(&world, rpc::backups::RUN, Default::default()).await.unwrap_err();
     assert_eq!(refusal.code(), tonic::Code::Unimplemented);
-    assert!(refusal.message().starts_with("\"Backups/SetStore\" has no dry run"), "{refusal}");
+    assert!(refusal.message().starts_with("\"Backups/Run\" has no dry run"), "{refusal}");
 }
 
 fn confirming<T>(plan: &v1::DryRun, message: T) -> tonic::Request<T> {

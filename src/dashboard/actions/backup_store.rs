@@ -5,28 +5,26 @@ use crate::identity::Right::Administrator;
 use crate::sign_in::copyable;
 use maud::html;
 use nodectl_model::app::backup::format_period;
+use nodectl_model::backup::built_in;
 use nodectl_proto::backup::RecoveryKey;
 use nodectl_proto::{rpc, v1};
 use std::time::Duration;
 
 pub(super) const ACTIONS: &[Action] =
-    &[Action::reading("backup-store", Administrator, |form| Box::pin(set(form))).without_dry_run()];
+    &[Action::reading("backup-store", Administrator, |form| Box::pin(set(form)))];
 
 async fn set(form: &mut Form) -> Declared {
     let context = form.context();
-    let mut store = context.read(rpc::backups::GET_STORE, v1::GetBackupStoreRequest {}).await?;
+    let store = context.read(rpc::backups::GET_STORE, v1::GetBackupStoreRequest {}).await?;
     form.name("Set", "the backup store", "backups set");
     // The built-in store's short retention is no default for a bucket.
-    if store.is_on && store.url == nodectl_model::backup::built_in::URL {
-        store.url.clear();
-    }
-    let is_new = store.url.is_empty();
+    let is_new = store.url.is_empty() || store.url == built_in::URL;
     let retention =
         if is_new { String::new() } else { format_period(Duration::from_millis(store.retention_ms)) };
     let kept = if is_new { "" } else { "unchanged" };
     let given = |text: String| Some(text).filter(|text| !text.is_empty());
 
-    let field = form.input("url", "A bucket, or a directory that every node has mounted");
+    let field = form.input("url", "A bucket, a directory that every node has mounted, or built-in");
     let url = field.initial(&store.url).hint("s3://BUCKET/PREFIX").required().option("--store");
     let mut request = v1::SetBackupStoreRequest { url, ..Default::default() };
     if !form.is_posted || request.url.starts_with("s3:") {
@@ -46,8 +44,11 @@ async fn set(form: &mut Form) -> Declared {
     form.option("--ca", if request.ca_pem.is_some() { "ca.pem" } else { "" });
     request.schedule =
         given(form.input("schedule", "Schedule").initial(&store.schedule).hint("daily").option("--schedule"));
-    request.retention =
-        given(form.input("retention", "Keep for").initial(&retention).hint("30d").option("--retention"));
+    request.retention = given(
+        form.input("retention", "Keep for").initial(&retention).hint("the default").option("--retention"),
+    );
+    request.take_over = form.consent("--take-over", "Take the store over from another copy of this cluster");
+    request.accept_data_loss = form.consent("--accept-data-loss", "Even if that copy has newer data");
 
     // The cluster gets only the public key, and takes it only if it has none.
     let key = RecoveryKey::generate();

@@ -8,7 +8,7 @@ use nodectl_proto::{rpc, v1};
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new("repo-connect", AppDeployer, connect).without_dry_run(),
-    Action::new("repo-disconnect", AppDeployer, disconnect).without_dry_run().destructive(),
+    Action::new("repo-disconnect", AppDeployer, disconnect).destructive(),
 ];
 
 fn connect(form: &mut Form) -> Declared {
@@ -86,7 +86,6 @@ fn next_steps(reply: v1::ConnectRepositoryReply) -> Markup {
 fn disconnect(form: &mut Form) -> Declared {
     let app = form.app();
     form.name("Disconnect", &app, "git repo rm");
-    form.note("A connection's previews are removed with it.");
     let message = format!("Disconnected {app}.");
     let request = v1::DisconnectRepositoryRequest { tenant: String::new(), app };
     Ok(announce(rpc::repositories::DISCONNECT_APP, request, message))

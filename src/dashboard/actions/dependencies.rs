@@ -7,12 +7,12 @@ use tonic::Status;
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new("dependency-request", AppDeployer, request).without_dry_run(),
-    Action::new("dependency-withdraw", AppDeployer, withdraw).without_dry_run().destructive(),
-    Action::new("dependency-approve", Owner, approve).without_dry_run(),
-    Action::new("dependency-set", Owner, set_values).without_dry_run(),
-    Action::new("dependency-unset", Owner, unset_values).without_dry_run().destructive(),
-    Action::new("dependency-refuse", Owner, refuse).without_dry_run(),
-    Action::new("dependency-revoke", Owner, revoke).without_dry_run().destructive(),
+    Action::new("dependency-withdraw", AppDeployer, withdraw).destructive(),
+    Action::new("dependency-approve", Owner, approve),
+    Action::new("dependency-set", Owner, set_values),
+    Action::new("dependency-unset", Owner, unset_values).destructive(),
+    Action::new("dependency-refuse", Owner, refuse),
+    Action::new("dependency-revoke", Owner, revoke).destructive().urgent(),
 ];
 
 fn request(form: &mut Form) -> Declared {
@@ -30,7 +30,6 @@ fn request(form: &mut Form) -> Declared {
 
 fn withdraw(form: &mut Form) -> Declared {
     let request = dependency(form, "Withdraw", "withdraw");
-    form.note("A request ends with its approval and its values.");
     let done = format!("Withdrew the request for {}.", request.peer);
     Ok(call(rpc::dependencies::WITHDRAW, request, |reply| Outcome::changed(reply.changed, done, &[])))
 }
@@ -43,7 +42,6 @@ fn refuse(form: &mut Form) -> Declared {
 }
 
 fn revoke(form: &mut Form) -> Declared {
-    form.note("The connections of an app without an approval are closed.");
     let request =
         v1::DependencyChangeRequest { reason: reason(form), ..dependency(form, "Revoke", "revoke") };
     let done = format!("Revoked the approval of {}.", request.peer);
@@ -51,7 +49,6 @@ fn revoke(form: &mut Form) -> Declared {
 }
 
 fn approve(form: &mut Form) -> Declared {
-    form.note("An approved app can connect to every port.");
     let request = with_values(approval(form, "Approve", "approve"), form)?;
     let done = format!("Approved {}.", request.peer);
     Ok(call(rpc::dependencies::APPROVE, request, |reply| Outcome::changed(reply.changed, done, &[])))

@@ -11,7 +11,7 @@ use tonic::Status;
 pub(super) const ACTIONS: &[Action] = &[
     Action::new("stack-create", Owner, create).without_dry_run(),
     Action::reading("stack-build", Owner, |form| Box::pin(build(form))).without_dry_run(),
-    Action::new("stack-remove", Owner, remove).without_dry_run().destructive(),
+    Action::new("stack-remove", Owner, remove).destructive(),
     Action::reading("stack-rebuild", AppDeployer, |form| Box::pin(rebuild(form))),
 ];
 

@@ -111,8 +111,17 @@ pub fn sessions_query() -> String {
 
 /// Ends a client's session, and gives the number of the sessions that it has ended.
 pub fn end_session_query(pid: u32) -> String {
+    session_query("pg_terminate_backend(pid)", pid)
+}
+
+/// Gives the number of the sessions that [`end_session_query`] would end.
+pub fn count_session_query(pid: u32) -> String {
+    session_query("true", pid)
+}
+
+fn session_query(filter: &str, pid: u32) -> String {
     format!(
-        "SELECT count(*) FILTER (WHERE pg_terminate_backend(pid)) FROM pg_stat_activity WHERE pid = {pid} AND {};",
+        "SELECT count(*) FILTER (WHERE {filter}) FROM pg_stat_activity WHERE pid = {pid} AND {};",
         is_client()
     )
 }

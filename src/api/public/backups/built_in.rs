@@ -55,7 +55,7 @@ impl Api {
         next: &Store,
     ) -> Result<Vec<SettingWrite>, Fault> {
         let is_left = |old: &Store| old.id() != next.id() && state.feature_level >= LEVEL_8;
-        if !state.backup_store().is_some_and(|old| is_left(&old)) {
+        if self.is_dry_run || !state.backup_store().is_some_and(|old| is_left(&old)) {
             return Ok(Vec::new());
         }
         // Unreadable secrets must not keep the cluster from getting a store that works.

@@ -1,12 +1,13 @@
 //! Sets the backup store, after proving that it works from every node and belongs to this cluster.
 
 use super::{promotion, show};
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault};
 use futures_util::future::join_all;
 use nodectl_controller::backups::{Access, built_in};
 use nodectl_controller::settings::write_settings_with;
 use nodectl_model::ClusterState;
-use nodectl_model::app::backup::{parse_retention, parse_schedule};
+use nodectl_model::app::backup::{format_period, parse_retention, parse_schedule};
 use nodectl_model::backup::built_in::{RETENTION_MS, URL as BUILT_IN};
 use nodectl_model::backup::{Credentials, STORE_KEY, Store};
 use nodectl_model::cluster::features::LEVEL_8;
@@ -17,6 +18,7 @@ use nodectl_model::command::Action;
 use nodectl_proto::v1;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
+use std::time::Duration;
 
 const CREDENTIAL_BYTES_MAX: usize = 8192;
 const CONCURRENT_CHECKS: usize = 16;
@@ -54,6 +56,7 @@ impl Api {
             old.clone()
         };
         let mut store = changed_store(present.as_ref(), &request)?;
+        forecast::add_effects(effects(&state, &store));
         if store.is_built_in() {
             let view = self.set_built_in_store(&state, store, &request).await?;
             let notes = Vec::from_iter(state.is_rehearsal().then(|| PROMOTED.to_owned()));
@@ -68,6 +71,12 @@ impl Api {
             store.owner = built_in::first_owner(&state);
         }
         let mut access = Access::new(store, credentials, password);
+        if self.is_dry_run {
+            // Trying the store would write to it.
+            let notes = self.store_notes(&state, &access);
+            return Ok(v1::BackupStoreView { notes, ..show::store(&access.store) });
+        }
+
         let mut writes = match request.new_key {
             true => self.replace_password(&state, &mut access).await?,
             false => self.find_password(&state, &mut access).await?,
@@ -284,6 +293,25 @@ impl Api {
         }
         notes
     }
+}
+
+/// The sentences of a dry run.
+fn effects(state: &ClusterState, new: &Store) -> Vec<String> {
+    let retention = format_period(Duration::from_millis(new.retention_ms));
+    let schedule = show::store(new).schedule;
+    let mut effects = vec![format!(
+        "New backups go to {} on the schedule {schedule}, and are kept for {retention}.",
+        new.url
+    )];
+
+    if let Some(old) = state.backup_store().filter(|old| old.id() != new.id()) {
+        effects.push("Every volume and database gets a full backup there.".to_owned());
+        effects.push(match state.feature_level >= LEVEL_8 {
+            true => format!("The backups in {} can be restored until they expire.", old.url),
+            false => format!("The backups in {} are no longer listed.", old.url),
+        });
+    }
+    effects
 }
 
 /// The settings after the request. Those of the connection carry over only for the same store.

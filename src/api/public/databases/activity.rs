@@ -2,6 +2,7 @@
 
 use super::find;
 use super::sql::Session;
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault, tenant};
 use nodectl_controller::history::activity::slowest_statements;
 use nodectl_controller::history::{HOUR_MS, Query, Subject};
@@ -72,15 +73,22 @@ impl Api {
         }
 
         let session = Session::await_primary(self, database).await?;
-        let ended =
-            timeout(END_TIMEOUT, session.query::<u32>(&activity::end_session_query(request.pid))).await;
-        match ended.unwrap_or_else(|_| Err(no_answer(database)))? {
-            0 => Err(Fault::NotFound(format!(
-                "no client of {key} has the session {}: see `nodectl db show {key}`",
-                request.pid
-            ))),
-            _ => Ok(()),
+        let pid = request.pid;
+        let sql = if self.is_dry_run {
+            activity::count_session_query(pid)
+        } else {
+            activity::end_session_query(pid)
+        };
+        let count = timeout(END_TIMEOUT, session.query::<u32>(&sql)).await;
+        if count.unwrap_or_else(|_| Err(no_answer(database)))? == 0 {
+            let advice = format!("see `nodectl db show {key}`");
+            return Err(Fault::NotFound(format!("no client of {key} has the session {pid}: {advice}")));
         }
+
+        forecast::add_effects([format!(
+            "Ends session {pid} of {key}, which rolls back its transaction and releases its locks."
+        )]);
+        Ok(())
     }
 
     async fn sample_database(&self, state: &ClusterState, database: &Database) -> Result<Activity, Fault> {

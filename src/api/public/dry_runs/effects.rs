@@ -231,11 +231,11 @@ impl Change {
             effects.extend(listed(unset).map(|names| format!("Deletes {names} from the config of {key}.")));
         }
 
-        // An app's own secrets are the variables above.
+        // An app's own secrets are the variables above, and a dependency's handler names its values.
         for id in keys(differing(&before.secrets, &after.secrets)) {
             let newest = |state: &ClusterState| state.secrets.get(&id)?.versions.keys().last().copied();
             let is_own = [before, after].iter().any(|state| state.owner_of_secret(&id).is_some());
-            if is_own || !auth::has_role(&id.tenant, None, Role::Viewer) {
+            if is_own || id.name.is_dependency_value() || !auth::has_role(&id.tenant, None, Role::Viewer) {
                 continue;
             }
             match (newest(before), newest(after)) {
@@ -339,7 +339,7 @@ fn keys<'a, K: Ord + Clone + 'a, V: 'a>(entries: impl Iterator<Item = (&'a K, &'
     entries.map(|(key, _)| key.clone()).collect()
 }
 
-pub(super) fn listed(names: impl Iterator<Item = impl ToString>) -> Option<String> {
+pub(crate) fn listed(names: impl Iterator<Item = impl ToString>) -> Option<String> {
     let names: Vec<String> = names.map(|name| name.to_string()).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }

@@ -11,6 +11,8 @@ mod effects;
 pub(crate) mod forecast;
 pub(crate) mod stored_work;
 
+pub(crate) use effects::listed;
+
 use crate::auth::{self, Call, table};
 use crate::{Api, Fault, Store, middleware, registration};
 use bytes::Bytes;
@@ -38,6 +40,7 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::apps::STOP.name,
     rpc::backups::REMOVE.name,
     rpc::backups::RESTORE.name,
+    rpc::backups::SET_STORE.name,
     rpc::config::CHANGE.name,
     rpc::controls::ADD_BLOCKS.name,
     rpc::controls::REMOVE_BLOCKS.name,
@@ -50,7 +53,13 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::database_archives::RESTORE.name,
     rpc::databases::ATTACH.name,
     rpc::databases::DETACH.name,
+    rpc::databases::END_SESSION.name,
     rpc::databases::REMOVE.name,
+    rpc::dependencies::APPROVE.name,
+    rpc::dependencies::REFUSE.name,
+    rpc::dependencies::REVOKE.name,
+    rpc::dependencies::SET_VALUES.name,
+    rpc::dependencies::WITHDRAW.name,
     rpc::edits::ADD_DOMAIN.name,
     rpc::edits::REMOVE_DOMAIN.name,
     rpc::edits::SET.name,
@@ -68,9 +77,11 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::project_lifecycle::REMOVE.name,
     rpc::project_rollouts::START.name,
     rpc::projects::DEPLOY.name,
+    rpc::repositories::DISCONNECT_APP.name,
     rpc::secrets::REMOVE.name,
     rpc::secrets::SET.name,
     rpc::self_service::REMOVE_TENANT.name,
+    rpc::stacks::REMOVE.name,
     rpc::tenants::REMOVE.name,
     rpc::tenants::REMOVE_USER.name,
     rpc::tenants::SET_ROLE.name,

@@ -3,7 +3,7 @@
 use super::{check_controls_previews, connect};
 use crate::public::dry_runs::forecast;
 use crate::{Api, auth};
-use nodectl_forge::records::Connection;
+use nodectl_forge::records::{Connection, Preview};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -32,7 +32,7 @@ impl Disconnection {
     /// Removes the webhook, and returns notes. `before` is the state that still has the connection.
     pub async fn finish(self, api: &Api, before: &ClusterState) -> Vec<String> {
         if api.is_dry_run {
-            forecast::add_effects([format!("Commits to {} are no longer deployed.", self.url)]);
+            report_effects(before, &self.project, &self.url);
             return Vec::new();
         }
 
@@ -43,4 +43,13 @@ impl Disconnection {
         }
         notes
     }
+}
+
+/// For the dry run of any disconnection. The leader removes the previews whose connection is gone.
+pub(super) fn report_effects(before: &ClusterState, app: &AppKey, url: &str) {
+    forecast::add_effects([format!("Commits to {url} are no longer deployed to {app}.")]);
+    let previews = Preview::of_pull_requests(before, app).into_values();
+    forecast::add_effects(
+        previews.map(|key| format!("The preview {key} is removed, and its data is deleted.")),
+    );
 }

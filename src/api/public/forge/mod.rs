@@ -59,6 +59,10 @@ impl v1::repositories_server::Repositories for Api {
         crate::public::forge::check_controls_previews(&state, &app)?;
 
         self.write_settings(vec![SettingWrite::remove(setting_key(CONNECTIONS, &app))]).await?;
+        if self.is_dry_run {
+            disconnection::report_effects(&state, &app, &access.connection.url);
+            return Ok(Response::new(v1::DisconnectRepositoryReply::default()));
+        }
 
         let mut notes = Vec::from_iter(Box::pin(connect::unregister_webhook(&state, &access)).await);
         if !access.connection.deploy_key.is_empty() {

@@ -12,6 +12,7 @@ mod show;
 mod source;
 pub(crate) mod tracker;
 
+use crate::public::dry_runs::forecast;
 use crate::stream::Reply;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -82,6 +83,7 @@ impl v1::stacks_server::Stacks for Api {
         let request = request.into_inner();
         let (state, id) = self.managed_stack_id(&request.stack.unwrap_or_default()).await?;
         let warnings = check_removal(&state, &id, request.force)?;
+        forecast::add_effects([format!("Deletes the {id}, with its script.")]);
 
         self.store.propose(&self.by(), state.plan_stack_removal(&id)).await.map_err(Fault::from)?;
         Ok(Response::new(v1::RemoveStackReply { warnings }))
