@@ -68,6 +68,17 @@ pub async fn plan<Q: Message, R: Message + Default>(
     Ok(consent)
 }
 
+/// Holds a request to its present plan, for a command that shows that plan and asks by itself.
+pub async fn hold<Q: Message, R>(
+    client: &Client,
+    method: Method<Q, R>,
+    message: &Q,
+) -> anyhow::Result<Consent> {
+    let dry_run = dry_run(client, method.name, message.encode_to_vec()).await?;
+    let fingerprint = dry_run.map(|it| it.fingerprint.parse()).transpose()?;
+    Ok(Consent { fingerprint, shown_warnings: Vec::new() })
+}
+
 /// For [`plan`]: the warnings among a reply's notes, apart from those about volumes, which cause the question.
 pub fn other_warnings(mut notes: Vec<String>) -> Vec<String> {
     notes.retain(|note| note.starts_with("warning: ") && !note.starts_with(nodectl_proto::UNMOUNT_WARNING));

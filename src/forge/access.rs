@@ -2,10 +2,11 @@
 
 use super::client::{self, Client};
 use super::records::Connection;
-use crate::git::{self, Destinations, Remote, Source};
+use crate::git::{self, DeployOptions, Destinations, Remote, Source};
 use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
+use nodectl_model::app::volume::copies::program;
 use nodectl_model::forge::{CONNECTIONS, setting_key};
 use nodectl_model::ids::AppKey;
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,22 @@ impl Access {
                     .trusting(&connection.ca_pem)?
             }
         })
+    }
+
+    /// The way to deploy a commit of the branch.
+    pub fn deploy_options(&self, commit: &str) -> DeployOptions {
+        let Self { app, connection, .. } = self;
+        let environment = Some(&connection.environment).filter(|name| !name.is_empty());
+        let mut arguments = git::source_arguments(&connection.url, &connection.branch, &connection.directory);
+        arguments.extend(environment.map(|name| format!("--environment={name}")));
+
+        let advice = format!(
+            "give the deploy --yes: {} git repo set --leave-volumes {commit:.12} -a {}",
+            program(app),
+            app.app
+        );
+        arguments.push(git::consent_argument(connection.may_leave_volumes(commit), &advice));
+        DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: false }
     }
 
     /// `None` for a plain git server.

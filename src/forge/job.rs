@@ -10,7 +10,6 @@ use crate::git::{self, DeployOptions, Fetched, LinkPolicy, Push};
 use crate::{Author, Fault, Store};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
-use nodectl_model::app::volume::copies::program;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::forge::{ENDED_PREVIEWS, setting_key};
@@ -269,18 +268,7 @@ impl Follower {
         let policy = LinkPolicy::of_app(&self.state(), app);
         fetched.fetch_linked(&connection.directory, &policy).await?;
 
-        let environment = Some(&connection.environment).filter(|name| !name.is_empty());
-        let mut arguments = git::source_arguments(&connection.url, &connection.branch, &connection.directory);
-        arguments.extend(environment.map(|name| format!("--environment={name}")));
-        let advice = format!(
-            "give the deploy --yes: {} git repo set --leave-volumes {:.12} -a {}",
-            program(app),
-            attempt.commit,
-            app.app
-        );
-        arguments.push(git::consent_argument(connection.may_leave_volumes(&attempt.commit), &advice));
-        let options =
-            DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: false };
+        let options = self.access.deploy_options(&attempt.commit);
         let result = self.roll_out(Target::Branch, app, fetched, options, attempt).await?;
         Ok(Attempt { fingerprint: fingerprint.filter(|_| result.status == Status::Deployed), ..result })
     }

@@ -1,6 +1,7 @@
 //! `git push` over HTTPS (git's smart HTTP protocol). `gate.rs` authorizes pushes over HTTPS and SSH,
 //! `keys.rs` manages the SSH keys, and `fetch.rs` deploys from another repository.
 
+mod dry_run;
 mod fetch;
 mod gate;
 pub(super) mod keys;

@@ -3,25 +3,23 @@
 use super::{
     Action, Declared, Form, Outcome, Work, optional_number, plan, projects, repository, respond, variables,
 };
+use crate::client::encode;
 use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
-use crate::widgets::{self, plural};
-use crate::{Repository, layout, states};
+use crate::widgets;
+use crate::{Repository, states};
 use data_encoding::BASE64URL_NOPAD;
 use http::Response;
 use maud::{Markup, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, deploy_request::Source};
 use prost::Message;
-use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::Status;
 use tonic::body::Body;
 
-pub(super) const ACTIONS: &[Action] = &[
-    Action::new("plan", AppDeployer, plan).without_dry_run(),
-    Action::reading("deploy", AppDeployer, |form| Box::pin(deploy(form))),
-];
+pub(super) const ACTIONS: &[Action] =
+    &[Action::new("plan", AppDeployer, plan).without_dry_run(), Action::new("deploy", AppDeployer, deploy)];
 
 fn plan(form: &mut Form) -> Declared {
     form.leave_volumes("--yes");
@@ -31,12 +29,14 @@ fn plan(form: &mut Form) -> Declared {
 pub(super) async fn submit_source(context: Context) -> Result<Response<Body>, Status> {
     match context.field("from") {
         "template" | "compose" => Box::pin(projects::plan(&context)).await,
-        // `nodectl dashboard` clones on the user's machine instead, unless the form has a token.
-        "repository" if context.builder.is_none() || context.is_checked("token") => {
-            repository::deploy(&context).await
-        }
+        "repository" if is_fetched_by_server(&context) => repository::deploy(&context).await,
         _ => Ok(respond(&context, Box::pin(plan_app(&context)).await)),
     }
+}
+
+/// `nodectl dashboard` clones on the user's machine instead, unless the form has a token.
+pub(super) fn is_fetched_by_server(context: &Context) -> bool {
+    context.builder.is_none() || context.is_checked("token")
 }
 
 async fn plan_app(context: &Context) -> Result<Outcome, Status> {
@@ -58,7 +58,8 @@ async fn plan_dialog(context: &Context) -> Result<(String, Outcome), Status> {
     let mut request = source(context, true).await?;
     request.env = variables::parse(context.field("env"))?;
     request.set_tag_policy(v1::TagPolicy::Follow);
-    let plan = context.client.write(rpc::apps::PLAN, request.clone()).await?;
+    let plan =
+        context.client.write(rpc::apps::PLAN, v1::DeployRequest { values: true, ..request.clone() }).await?;
     if !plan.tag_refusal.is_empty() {
         return Err(Status::failed_precondition(plan.tag_refusal));
     }
@@ -67,7 +68,10 @@ async fn plan_dialog(context: &Context) -> Result<(String, Outcome), Status> {
     let mut next = context.clone();
     next.fields.0.insert("request".to_owned(), BASE64URL_NOPAD.encode(&request.encode_to_vec()));
     next.fields.0.insert("title".to_owned(), format!("Plan for {} v{}", plan.app, plan.release));
-    Ok((plan.app, super::dialog("deploy", &next).await?))
+    let mut form = Form::opening(&next);
+    form.show(describe(&plan));
+    deploy(&mut form)?;
+    Ok((plan.app, Outcome::Dialog(form.render(super::find("deploy")?))))
 }
 
 /// The request for the form's source. For a plan, no build runs that could change the app's data.
@@ -96,7 +100,7 @@ async fn source(context: &Context, is_plan: bool) -> Result<v1::DeployRequest, S
     Ok(v1::DeployRequest { source: Some(source), ..Default::default() })
 }
 
-async fn deploy(form: &mut Form) -> Declared {
+fn deploy(form: &mut Form) -> Declared {
     let context = form.context();
     let encoded = BASE64URL_NOPAD.decode(form.parameter("request").as_bytes()).ok();
     let request = encoded.and_then(|bytes| v1::DeployRequest::decode(bytes.as_slice()).ok());
@@ -123,59 +127,40 @@ async fn deploy(form: &mut Form) -> Declared {
     request.replace_environment =
         form.consent_named("replace_environment", "--yes", "Replace the app's environment");
 
-    if form.is_posted {
-        let plan = context
-            .client
-            .write(rpc::apps::PLAN, v1::DeployRequest { values: true, ..request.clone() })
-            .await?;
-        // Placement varies with the load of other apps, which does not alter this plan.
-        let basis = html! { (plan.release) " " (plan.compared_with.unwrap_or(0)) (widgets::differences(&plan.differences)) };
-        form.own_plan = Some((describe(&plan), layout::hash(&basis)));
-    }
-    Ok(Work::Steps(Box::pin(async move {
+    let encoded = encode(request.clone());
+    let steps = Box::pin(async move {
         let outcome = Box::pin(send(&context, request)).await?;
         Ok(respond(&context, Ok(outcome)))
-    })))
+    });
+    Ok(Work::Stream { method: rpc::apps::DEPLOY.name, request: encoded, steps })
 }
 
+/// The parts of a plan that the dry run lacks.
 fn describe(plan: &v1::PlanReply) -> Markup {
-    let mut by_node: BTreeMap<&str, usize> = BTreeMap::new();
-    for place in &plan.places {
-        *by_node.entry(&place.node).or_default() += 1;
-    }
-    let places: Vec<String> =
-        by_node.iter().take(20).map(|(node, count)| format!("{count} on {node}")).collect();
-
     html! {
-        @if let Some(release) = plan.compared_with {
-            p class="banner" {
-                (plan.app) " already exists. This replaces v" (release) " and stops "
-                    (plural(plan.stopped as usize, "instance")) "."
-            }
+        @if plan.compared_with.is_some() {
+            p class="banner" { (plan.app) " already exists." }
+        } @else {
+            (widgets::differences(&plan.differences))
         }
-        (widgets::differences(&plan.differences))
-        @if !places.is_empty() {
-            p { (plural(plan.places.len(), "instance")) ": " (places.join(", ")) @if by_node.len() > places.len() { ", …" } }
-        }
-        @if !plan.moves.is_empty() { p { (plural(plan.moves.len(), "instance")) " of other apps would move." } }
         @if !plan.unplaced.is_empty() {
             div class="banner" { "These cannot be placed yet:" (widgets::list(&plan.unplaced)) }
         }
-        (widgets::message(&plan.notes.join("\n")))
     }
 }
 
 /// Builds the source if the plan has not, deploys, and opens the app's page once the feed has the app.
 async fn send(context: &Context, mut request: v1::DeployRequest) -> Result<Outcome, Status> {
+    let mut fingerprint = context.field("plan").to_owned();
     if request.is_unbuilt() {
-        let replaced = context.client.write(rpc::apps::PLAN, request.clone()).await?.compared_with;
-        let built = source(context, false).await?;
-        if context.client.write(rpc::apps::PLAN, request.clone()).await?.compared_with != replaced {
-            return Err(Status::failed_precondition(plan::PLAN_CHANGED));
-        }
-        request = with_build(request, built)?;
+        let planned = request.clone();
+        check_plan(context, &planned).await?;
+        request = with_build(request, source(context, false).await?)?;
+        // In this order, the server also notices a change that follows the second check.
+        fingerprint = fingerprint_of(context, &request).await?;
+        check_plan(context, &planned).await?;
     }
-    let reply = context.client.write(rpc::apps::DEPLOY, request).await?;
+    let reply = context.client.with_plan(&fingerprint).write(rpc::apps::DEPLOY, request).await?;
 
     let mut changes = context.feed.snapshot.subscribe();
     let is_listed = changes.wait_for(|snapshot| {
@@ -183,6 +168,18 @@ async fn send(context: &Context, mut request: v1::DeployRequest) -> Result<Outco
     });
     let _ = tokio::time::timeout(Duration::from_secs(2), is_listed).await;
     Ok(Outcome::deploying(&reply).with_remarks(&reply.notes, context.field("shown")))
+}
+
+async fn check_plan(context: &Context, request: &v1::DeployRequest) -> Result<(), Status> {
+    let shown = context.field("plan");
+    if !shown.is_empty() && shown != fingerprint_of(context, request).await? {
+        return Err(Status::failed_precondition(plan::PLAN_CHANGED));
+    }
+    Ok(())
+}
+
+async fn fingerprint_of(context: &Context, request: &v1::DeployRequest) -> Result<String, Status> {
+    Ok(plan::of_request(context, rpc::apps::DEPLOY.name, encode(request.clone())).await?.1)
 }
 
 /// `planned` with the image of `built`, unless the repository's manifest has changed between the two.

@@ -4,7 +4,7 @@
 //! fingerprint of the plan that was shown.
 
 use super::form::Form;
-use super::{Action, Call, Planning, Work, find};
+use super::{Action, Call, Outcome, Planning, Work, find};
 use crate::pages::Context;
 use crate::{http, remarks, widgets};
 use ::http::Response;
@@ -73,6 +73,25 @@ pub(super) async fn of_request(
         )),
         Err(error) => Err(error),
     }
+}
+
+/// The plan of a page's form. Its button sends that form again, so that no reply contains a typed password.
+pub(super) async fn confirmation(
+    context: &Context,
+    name: &str,
+    facts: Markup,
+    method: &str,
+    request: Bytes,
+) -> Result<Outcome, Status> {
+    let (plan, fingerprint) = of_request(context, method, request).await?;
+    Ok(Outcome::Dialog(html! { div class="fields" {
+        h2 id="dialog-title" { "Plan for " (name) }
+        (facts) (plan)
+        div class="actions" {
+            button type="button" data-close data-focus { "Cancel" }
+            button type="button" class="primary" data-confirm=(fingerprint) { "Deploy" }
+        }
+    } }))
 }
 
 /// Refuses if the action's own plan is not the one that was shown. Returns the fingerprint for the server to check.

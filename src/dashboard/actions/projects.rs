@@ -1,6 +1,4 @@
 //! Deploys a template or a Compose file, after showing its images, ports and volumes, and its plan.
-//!
-//! The summary's button sends the page's form again, with `confirmed`, so that no reply contains a typed password.
 
 use super::{Outcome, builds, plan, respond, variables, words};
 use crate::builds::Build;
@@ -25,20 +23,15 @@ pub(super) async fn plan(context: &Context) -> Result<Response<Body>, Status> {
         return start(context, &summary.project, request, summary.warnings).await;
     }
 
-    let (plan, fingerprint) = plan::of_request(context, rpc::projects::DEPLOY.name, encode(request)).await?;
-    let dialog = html! { div class="fields" {
-        h2 id="dialog-title" { "Plan for " (summary.project) }
+    let facts = html! {
         @if !context.apps_of_project(&summary.project).is_empty() {
             p class="banner" { "The project " (summary.project) " already exists." }
         }
         (projects::summary(&summary))
-        (plan)
-        div class="actions" {
-            button type="button" data-close data-focus { "Cancel" }
-            button type="button" class="primary" data-confirm=(fingerprint) { "Deploy" }
-        }
-    } };
-    Ok(respond(context, Ok(Outcome::Dialog(dialog))))
+    };
+    let dialog =
+        plan::confirmation(context, &summary.project, facts, rpc::projects::DEPLOY.name, encode(request));
+    Ok(respond(context, Ok(dialog.await?)))
 }
 
 fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {

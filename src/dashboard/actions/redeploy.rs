@@ -1,17 +1,13 @@
 //! Deploys an app again from the source that it remembers.
 
-use super::{Action, Declared, Form, Work, announce, call, deploy, edits};
+use super::{Action, Declared, Form, Work, announce, call, deploy, edits, repository};
+use crate::client::encode;
 use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
-use crate::widgets;
 use nodectl_proto::{rpc, v1};
 
 pub(super) const ACTIONS: &[Action] =
     &[Action::reading("redeploy", AppDeployer, |form| Box::pin(redeploy(form)))];
-
-/// Nothing can plan a commit before it is fetched.
-const OF_MANIFEST: &str =
-    "warning: the commit's manifest applies, so routes and processes that it lacks are removed";
 
 async fn redeploy(form: &mut Form) -> Declared {
     let context = form.context();
@@ -19,20 +15,18 @@ async fn redeploy(form: &mut Form) -> Declared {
     form.name("Redeploy", &app, "deploy");
 
     let request = v1::ListRepositoriesRequest { app: app.clone(), ..Default::default() };
-    if let Some(it) = context.read(rpc::repositories::LIST, request).await?.repositories.first() {
+    if !context.read(rpc::repositories::LIST, request).await?.repositories.is_empty() {
         form.name("Redeploy", &app, "git repo set");
-        form.set_plan(widgets::message(&format!(
-            "Deploys the newest commit of `{}` of `{}`.\n{OF_MANIFEST}",
-            it.branch, it.url
-        )));
+        let field = form.input("commit", "A commit that may leave volumes behind").hint("none");
+        let leave_volumes_commit = field.option("--leave-volumes");
         let message = format!("Deploying {app} from its repository.");
-        let request = v1::ConnectRepositoryRequest { app, ..Default::default() };
+        let request = v1::ConnectRepositoryRequest { app, leave_volumes_commit, ..Default::default() };
         return Ok(announce(rpc::repositories::CONNECT_APP, request, message));
     }
 
     let source = context.app(&app).and_then(|status| status.source.clone()).unwrap_or_default();
     if source.url.starts_with("https://") || source.url.starts_with("http://") {
-        return Ok(from_repository(form, &context, source));
+        return from_repository(form, &context, source);
     }
 
     form.option("--image", &source.image);
@@ -45,23 +39,30 @@ async fn redeploy(form: &mut Form) -> Declared {
 }
 
 /// Sends the form of New app, with the remembered source.
-fn from_repository(form: &mut Form, context: &Context, source: v1::AppSource) -> Work {
+fn from_repository(form: &mut Form, context: &Context, source: v1::AppSource) -> Declared {
     form.option("--repo", &source.url);
     form.option("--ref", &source.reference);
     form.argument(&source.directory);
-    form.show(widgets::message(&format!("Fetches and builds `{}` again.\n{OF_MANIFEST}", source.url)));
     form.input("token", "Access token").hint("for a private repository; it is not stored").secret().value();
+    form.consent_named("allow_http", "", "Send the token even if the URL is plain http");
     form.leave_volumes("--yes");
     form.output();
 
     let mut context = context.clone();
     let fields = [
         ("from", "repository".to_owned()),
-        ("replace", "on".to_owned()),
         ("url", source.url),
         ("ref", source.reference),
         ("directory", source.directory),
     ];
     context.fields.0.extend(fields.map(|(name, value)| (name.to_owned(), value)));
-    Work::Steps(Box::pin(deploy::submit_source(context)))
+    if !deploy::is_fetched_by_server(&context) {
+        form.note("Without a token, this machine clones the repository, and the next dialog shows the plan.");
+        return Ok(Work::Steps(Box::pin(deploy::submit_source(context))));
+    }
+
+    let request = repository::request(&context)?;
+    let encoded = encode(request.clone());
+    let steps = Box::pin(repository::start(context, request));
+    Ok(Work::Stream { method: rpc::git_deploys::DEPLOY.name, request: encoded, steps })
 }

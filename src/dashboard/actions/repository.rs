@@ -1,8 +1,8 @@
 //! Has a server fetch, build and deploy a repository.
 
-use super::{Outcome, builds, optional_number, projects, variables};
+use super::{Outcome, builds, optional_number, plan, projects, respond, variables};
 use crate::builds::Build;
-use crate::client::Replies;
+use crate::client::{Replies, encode};
 use crate::pages::Context;
 use crate::widgets;
 use futures_util::StreamExt;
@@ -13,21 +13,26 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+/// A new app is deployed at once, as with `git push`. An existing one is replaced once its plan is confirmed.
 pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> {
-    let field = |name: &str| context.field(name).trim().to_owned();
-    let app = app_of(context);
-    // There is no plan to confirm, as with `git push`.
-    if (context.app(&app).is_some() || !context.apps_of_project(&app).is_empty())
-        && !context.is_checked("replace")
-    {
-        return Err(Status::failed_precondition(format!(
-            "{app} already exists: choose another name, or tick the box that replaces its release"
-        )));
+    let request = request(context)?;
+    let exists = context.app(&request.app).is_some() || !context.apps_of_project(&request.app).is_empty();
+    if !exists || context.is_checked("confirmed") {
+        return start(context.clone(), request).await;
     }
 
-    let request = v1::DeployRepositoryRequest {
+    let banner = maud::html! { p class="banner" { (request.app) " already exists." } };
+    let encoded = encode(request.clone());
+    let dialog =
+        plan::confirmation(context, &request.app, banner, rpc::git_deploys::DEPLOY.name, encoded).await?;
+    Ok(respond(context, Ok(dialog)))
+}
+
+pub(super) fn request(context: &Context) -> Result<v1::DeployRepositoryRequest, Status> {
+    let field = |name: &str| context.field(name).trim().to_owned();
+    Ok(v1::DeployRepositoryRequest {
         tenant: String::new(),
-        app: app.clone(),
+        app: app_of(context),
         url: field("url"),
         reference: field("ref"),
         directory: field("directory"),
@@ -36,11 +41,19 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
         leave_volumes: context.is_checked("leave_volumes"),
         port: optional_number("the port", context.field("port"))?,
         env: variables::parse(context.field("env"))?,
-    };
-    let replies = context.client.start(rpc::git_deploys::DEPLOY, request).await?;
+    })
+}
 
-    let build = context.builds.begin(context, &app, Some(CancellationToken::new()));
-    Ok(builds::detach(context, build.clone(), Box::pin(record(context.clone(), build, replies))))
+/// Starts the deploy if its plan still holds, and follows it.
+pub(super) async fn start(
+    context: Context,
+    request: v1::DeployRepositoryRequest,
+) -> Result<Response<Body>, Status> {
+    let app = request.app.clone();
+    let replies =
+        context.client.with_plan(context.field("plan")).start(rpc::git_deploys::DEPLOY, request).await?;
+    let build = context.builds.begin(&context, &app, Some(CancellationToken::new()));
+    Ok(builds::detach(&context, build.clone(), Box::pin(record(context.clone(), build, replies))))
 }
 
 async fn record(

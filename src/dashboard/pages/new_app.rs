@@ -103,10 +103,6 @@ fn last_form(context: &Context) -> Fields {
 
 fn repository(context: &Context, last: &Fields) -> Markup {
     let is_local = context.builder.is_some();
-    // A retry must not replace an app that only happens to have the name.
-    let build = context.builds.find(context, context.field("build"));
-    let created_at_ms = |app: &str| Some(context.app(app)?.app.as_ref()?.created_at_ms);
-    let is_retry = build.is_some_and(|it| created_at_ms(&it.app) >= Some(it.started_at_ms));
     let fields = html! {
         p {
             "This deploys one commit. To deploy each push: "
@@ -124,18 +120,13 @@ fn repository(context: &Context, last: &Fields) -> Markup {
         }
         (app_fields(last, if is_local { "from nodectl.toml or the URL" } else { "the repository's name" }))
         label class="check" {
-            input type="checkbox" name="replace" checked[is_retry || !last.get("replace").is_empty() || !context.field("app").is_empty()];
-            "If the app exists, replace its release" @if is_local { " (with a token)" }
-        }
-        label class="check" {
             input type="checkbox" name="leave_volumes";
             "Leave behind the volumes that it no longer mounts" @if is_local { " (with a token)" }
         }
     };
 
     if is_local {
-        let note =
-            "This machine clones it, and you confirm a plan. With a token, a server deploys it at once.";
+        let note = "This machine clones it, and you confirm a plan. With a token, a server fetches it.";
         form("repository", "Show plan", "Cloning…", note, fields)
     } else {
         form("repository", "Build and deploy", "Deploying…", "It goes on if you leave this page.", fields)

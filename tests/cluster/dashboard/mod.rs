@@ -234,8 +234,8 @@ fn shows_text_and_no_secrets(session: &Curl) {
         post("plan", &[("from", "manifest"), ("manifest", manifest)]).expect(200, "Plan for shop").json();
     let request = plan["html"].as_str().unwrap().split("name=\"request\" value=\"").nth(1).unwrap();
     let request = ("request", request.split('"').next().unwrap());
-    let shown = post("try/deploy", &[request]).expect(200, "already exists").json();
-    post("deploy", &[request, ("plan", "of-another-release")]).expect(409, "The plan has changed");
+    let shown = post("try/deploy", &[request]).expect(200, "v2 of shop replaces v1").json();
+    post("deploy", &[request, ("plan", "of-another-release")]).expect(409, "the plan has changed");
     post("deploy", &[request, ("plan", shown["fingerprint"].as_str().unwrap())])
         .expect(200, "Deploying shop v2");
     wait_for_release(session, 2);

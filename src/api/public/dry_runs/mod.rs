@@ -64,6 +64,7 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::edits::REMOVE_DOMAIN.name,
     rpc::edits::SET.name,
     rpc::edits::SET_SECRET.name,
+    rpc::git_deploys::DEPLOY.name,
     rpc::node_maintenance::LEAVE.name,
     rpc::node_maintenance::MOVE_VOLUME.name,
     rpc::node_maintenance::REBOOT.name,
@@ -77,6 +78,7 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::project_lifecycle::REMOVE.name,
     rpc::project_rollouts::START.name,
     rpc::projects::DEPLOY.name,
+    rpc::repositories::CONNECT_APP.name,
     rpc::repositories::DISCONNECT_APP.name,
     rpc::secrets::REMOVE.name,
     rpc::secrets::SET.name,
@@ -93,16 +95,18 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::volumes::REMOVE.name,
 ];
 
+/// Their deploys run the CLI, which cannot work on a copy. It makes the dry run of its own request instead.
+const CLI_METHODS: [&str; 3] =
+    [rpc::git_deploys::DEPLOY.name, rpc::projects::DEPLOY.name, rpc::repositories::CONNECT_APP.name];
+
 #[nodectl_macros::async_impl]
 impl v1::dry_runs_server::DryRuns for Api {
     async fn show(&self, request: Request<v1::DryRunRequest>) -> Result<Response<v1::DryRun>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let call = Arc::new(authorize(&request.method, metadata.contains_key(TENANT_KEY))?);
 
-        let dry_run = match request.method == rpc::projects::DEPLOY.name {
-            true => {
-                auth::scope(call, Some(self.store.clone()), Box::pin(self.try_project(request.request))).await
-            }
+        let dry_run = match CLI_METHODS.contains(&request.method.as_str()) {
+            true => auth::scope(call, Some(self.store.clone()), Box::pin(self.try_with_cli(request))).await,
             false => Box::pin(self.try_on_copy(call, request, extensions)).await,
         };
         dry_run.map(Response::new)
@@ -169,21 +173,28 @@ impl Api {
             self.await_catalogues().await?;
         }
         if method == rpc::database_admin::RESTORE.name {
-            let restore = v1::CopyDatabaseRequest::decode(request.request.clone());
-            self.await_backups_to_restore(&restore.map_err(|error| Fault::Invalid(error.to_string()))?)
-                .await?;
+            self.await_backups_to_restore(&decode(request)?).await?;
         }
         Ok(())
     }
 
-    /// The handler of a project's deploy runs the CLI, which cannot work on a copy.
-    async fn try_project(&self, request: Bytes) -> Result<v1::DryRun, Status> {
-        let request =
-            v1::DeployProjectRequest::decode(request).map_err(|error| Fault::Invalid(error.to_string()))?;
+    async fn try_with_cli(&self, request: v1::DryRunRequest) -> Result<v1::DryRun, Status> {
         let gate = self.push_gate.get().and_then(Weak::upgrade);
-        let gate = gate.ok_or_else(|| Status::unimplemented("this server deploys no projects"))?;
-        Ok(gate.dry_run(&request).await?)
+        let gate =
+            gate.ok_or_else(|| Status::unimplemented("this server deploys no projects or repositories"))?;
+        let dry_run = if request.method == rpc::projects::DEPLOY.name {
+            Box::pin(gate.dry_run(&decode(&request)?)).await
+        } else if request.method == rpc::git_deploys::DEPLOY.name {
+            Box::pin(gate.try_fetch(&decode(&request)?)).await
+        } else {
+            Box::pin(gate.try_redeploy(&decode(&request)?)).await
+        };
+        Ok(dry_run?)
     }
+}
+
+fn decode<Q: Message + Default>(request: &v1::DryRunRequest) -> Result<Q, Fault> {
+    Q::decode(request.request.clone()).map_err(|error| Fault::Invalid(error.to_string()))
 }
 
 /// A client of `routes` that bypasses the access layer, so its calls are those of the current caller.

@@ -93,6 +93,23 @@ impl Api {
         Ok(reply)
     }
 
+    /// The connection as a request leaves it that only deploys the branch again.
+    pub(crate) fn access_to_redeploy(
+        &self,
+        state: &ClusterState,
+        request: &v1::ConnectRepositoryRequest,
+    ) -> Result<Access, Fault> {
+        let app = authorized_app(&request.tenant, &request.app)?;
+        check_connectable(state, &app)?;
+        if !options::changes_nothing(request) {
+            return Err(Fault::Invalid("only a request that changes no option has a dry run".into()));
+        }
+
+        let mut access = self.forge().access(state, &app)?;
+        access.connection.leave_volumes_commit = options::leave_volumes_commit(state, request)?;
+        Ok(access)
+    }
+
     /// The new version makes the leader deploy the branch. It must follow the one whose options it has kept.
     async fn store_connection(&self, state: &ClusterState, access: &Access) -> Result<(), Fault> {
         let key = setting_key(CONNECTIONS, &access.app);

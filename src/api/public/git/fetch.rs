@@ -24,11 +24,7 @@ impl GitDeploys for PushGate {
         request: Request<v1::DeployRepositoryRequest>,
     ) -> Result<Response<Self::DeployStream>, Status> {
         let request = request.into_inner();
-        let tenant = auth::tenant(&request.tenant)?;
-        let name = AppName::new(&request.app).map_err(|error| Fault::Invalid(error.to_string()))?;
-        let app = AppKey { tenant, app: name };
-        auth::check_app(&app)?;
-
+        let app = app_of(&request)?;
         let (source, options) = self.plan_fetch(&app, &request).map_err(status_of)?;
         let (Some(call), Some(receiver)) = (auth::current(), self.api.host.git()) else {
             return Err(Status::failed_precondition("this server cannot fetch repositories"));
@@ -63,8 +59,17 @@ impl GitDeploys for PushGate {
     }
 }
 
+/// Authorizes it too.
+pub(super) fn app_of(request: &v1::DeployRepositoryRequest) -> Result<AppKey, Fault> {
+    let tenant = auth::tenant(&request.tenant)?;
+    let name = AppName::new(&request.app).map_err(|error| Fault::Invalid(error.to_string()))?;
+    let app = AppKey { tenant, app: name };
+    auth::check_app(&app)?;
+    Ok(app)
+}
+
 impl PushGate {
-    fn plan_fetch(
+    pub(super) fn plan_fetch(
         &self,
         app: &AppKey,
         request: &v1::DeployRepositoryRequest,

@@ -145,8 +145,6 @@ pub async fn dry_run(push: Push, arguments: &[&str], input: &[u8]) -> Result<v1:
             dry_run.effects.push(warning.to_owned());
         }
     }
-    // It is that of another method.
-    dry_run.reply.clear();
     Ok(dry_run)
 }
 

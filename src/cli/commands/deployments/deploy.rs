@@ -17,6 +17,7 @@ use crate::output::{Out, OutputArguments, Tone};
 use crate::target::parse_app;
 use crate::views;
 use clap::{Args, ValueHint};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, DeployRequest};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -120,6 +121,9 @@ pub struct DeployArguments {
     // A server passes it in place of `--yes` when it deploys a commit. It says how a person consents to leaving a volume.
     #[arg(long, hide = true)]
     pub consent_advice: Option<String>,
+    // A server passes it to plan the deploy of a commit; see `dry_run.rs`.
+    #[arg(long, hide = true)]
+    pub dry_run_to: Option<PathBuf>,
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,
@@ -177,6 +181,10 @@ pub async fn run(
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     args.what.build.deploy_environment.replace = args.yes;
+    if args.dry_run_to.is_some() {
+        args.what.build.is_plan = true;
+        args.what.build.skips_build = true;
+    }
     if let Some(message) = args.template.request(&args.what, &args.compose)? {
         args.check_project_flags()?;
         let DeployArguments { yes, force, detach, remove_orphans, .. } = args;
@@ -241,15 +249,23 @@ async fn deploy_app(
 
     notes.extend(plan.notes.iter().cloned());
     deploy_plan::show(out, &plan, &notes)?;
-    args.confirm(out, &plan)?;
     let mut message = DeployRequest { leave_volumes: args.yes || !plan.left_volumes.is_empty(), ..message };
     message.replace_environment |= !plan.environment_replacement.is_empty();
     message.use_planned_image(&plan);
 
+    let mut consent = crate::confirm::Consent::default();
+    if !args.yes && crate::confirm::is_interactive(out) && deploy_plan::needs_consent(&plan) {
+        consent = crate::confirm::hold(&client, rpc::apps::DEPLOY, &message).await?;
+    }
+    args.confirm(out, &plan)?;
+    if args.dry_run_to.is_some() {
+        return super::dry_run::write(args, &client, rpc::apps::DEPLOY, &message, notes).await;
+    }
+
     let reply = client
         .apps()
         .await?
-        .deploy(request_within(message, DEPLOY_WITHIN))
+        .deploy(consent.attach(request_within(message, DEPLOY_WITHIN)))
         .await
         .map_err(from_status)?
         .into_inner();

@@ -67,7 +67,7 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     }
 
     let gone = taken_away(plan);
-    let undoes_edits = plan.notes.iter().any(|note| note.starts_with(UNDO_WARNING));
+    let undoes_edits = undoes_edits(plan);
     if gone.is_empty() && plan.unplaced.is_empty() && !undoes_edits {
         return Ok(());
     }
@@ -94,6 +94,16 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     }
 
     Err(Failure::new("nothing was changed").into())
+}
+
+/// Whether [`confirm`] asks a person a question.
+pub fn needs_consent(plan: &PlanReply) -> bool {
+    let is_risky = !taken_away(plan).is_empty() || !plan.unplaced.is_empty() || undoes_edits(plan);
+    (is_risky || !plan.environment_replacement.is_empty()) && !plan.refuses_unplaced
+}
+
+fn undoes_edits(plan: &PlanReply) -> bool {
+    plan.notes.iter().any(|note| note.starts_with(UNDO_WARNING))
 }
 
 /// More capacity elsewhere does not help an instance that its volumes pin to a node.

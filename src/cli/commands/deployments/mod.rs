@@ -12,6 +12,7 @@ pub(crate) mod deploy_request;
 pub(crate) mod deploy_screen;
 pub(crate) mod deploy_source;
 pub(crate) mod deploy_watch;
+pub(crate) mod dry_run;
 mod files;
 mod host_app;
 pub(crate) mod host_command;

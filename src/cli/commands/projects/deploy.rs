@@ -9,7 +9,7 @@ use super::{manage, operation, record};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
-use crate::commands::deployments::deploy_plan;
+use crate::commands::deployments::{deploy_plan, dry_run};
 use crate::confirm;
 use crate::failure::{self, Failure};
 use crate::output::{Out, Table, plain};
@@ -17,7 +17,6 @@ use nodectl_project::compose::template::{Record, Request};
 use nodectl_project::compose::{Deployed, Project, Source, Target};
 use nodectl_proto::rpc;
 use nodectl_proto::v1;
-use prost::Message;
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -46,7 +45,7 @@ pub async fn run(
     client: Client,
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
-    let is_dry_run = stored.as_ref().is_some_and(|stored| stored.is_dry_run);
+    let is_dry_run = args.dry_run_to.is_some() || stored.as_ref().is_some_and(|stored| stored.is_dry_run);
     let is_refused =
         source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused);
     if !is_refused && !is_dry_run {
@@ -78,7 +77,8 @@ pub async fn run(
     if is_dry_run {
         checked.project.orphans.retain(|app| !checked.removed.contains(app));
         warn_of_orphans(&checked.project.orphans);
-        return print_dry_run(&to_request(&checked, stored.as_ref(), &args)?, &client, &out).await;
+        let message = to_request(&checked, stored.as_ref(), &args)?;
+        return dry_run::write(&args, &client, rpc::project_rollouts::START, &message, Vec::new()).await;
     }
 
     let tag_refusals: Vec<String> =
@@ -167,19 +167,6 @@ async fn execute(
 
     let message = to_request(checked, stored, args)?;
     operation::submit(message, &mut checked.steps, client, out).await
-}
-
-/// For the server that runs this command; see `DryRuns/Show`.
-async fn print_dry_run(
-    message: &v1::ProjectRolloutRequest,
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<ExitCode> {
-    let dry_run =
-        confirm::dry_run(client, rpc::project_rollouts::START.name, message.encode_to_vec()).await?;
-    let dry_run = dry_run.ok_or_else(|| Failure::new("the server has no dry run of a project's deploy"))?;
-    out.verbatim().line(hex::encode(dry_run.encode_to_vec()))?;
-    Ok(ExitCode::SUCCESS)
 }
 
 fn to_request(

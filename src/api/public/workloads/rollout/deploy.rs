@@ -83,7 +83,7 @@ impl Api {
         let mut tries = 1;
         loop {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
-            if prepared.image.as_str() == UNBUILT_IMAGE {
+            if prepared.image.as_str() == UNBUILT_IMAGE && !self.is_dry_run {
                 return Err(Fault::Invalid("only a plan can do without an image: build it first".into()));
             }
             super::refusals::left_volumes::check(&prepared, request.leave_volumes)?;

@@ -120,6 +120,9 @@ impl Source {
         let apps = &self.conversion.deployment.apps;
         let missing = self.missing_databases(&client).await?;
         self.check_required(&args, &client).await?;
+        if args.dry_run_to.is_some() {
+            self.check_plannable(&client).await?;
+        }
         for name in self.missing_secrets(&client).await? {
             let encoding = if self.conversion.deployment.generates_base64 { BASE64 } else { HEXLOWER };
             let value = encoding.encode(&nodectl_base::clock::random_bytes::<32>()).into_bytes();
@@ -157,7 +160,10 @@ impl Source {
             let status = statuses.iter().find(|status| manage::app_of(status) == app.name);
             let has_served =
                 status.and_then(|status| status.app.as_ref()).is_some_and(|it| it.serving.is_some());
-            let Some(name) = app.setup_job.as_ref().filter(|_| !has_served) else { continue };
+            let Some(name) = app.setup_job.as_ref().filter(|_| !has_served && args.dry_run_to.is_none())
+            else {
+                continue;
+            };
             let command = format!("nodectl job run {}/{name}", app.name);
             // Such a command often replaces the database's tables.
             let is_empty =

@@ -110,6 +110,9 @@ pub struct BuildOptions {
     /// The image is only for a plan, so a build that would get access to the app's data does not run.
     #[arg(skip)]
     pub is_plan: bool,
+    /// With `is_plan`: no build runs at all.
+    #[arg(skip)]
+    pub skips_build: bool,
     /// Serves the output of a build script, even if the source seems to have a server.
     #[arg(skip)]
     pub is_site: bool,

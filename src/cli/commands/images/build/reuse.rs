@@ -89,6 +89,9 @@ pub(crate) async fn for_deploy(
     if !found.image.is_empty() && options.reuse_unchanged && !options.pull {
         return Ok(found.image);
     }
+    if options.skips_build {
+        return Ok(UNBUILT_IMAGE.to_owned());
+    }
     if options.is_plan
         && let Some(reason) = plan_obstacle(app, &spec, &context, &found)?
     {
