@@ -1,6 +1,6 @@
 //! Creates, attaches, copies, upgrades and removes managed databases.
 
-use super::{Action, Declared, Form, Outcome, call, operate, optional_number};
+use super::{Action, Declared, Form, Outcome, Work, announce, call, number, operate, optional_number};
 use crate::identity::Right::{AppDeployer, Deployer};
 use crate::widgets::{self, local_time};
 use crate::{log_search, states};
@@ -18,6 +18,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::reading("db-restore", AppDeployer, |form| Box::pin(restore(form))),
     Action::new("db-upgrade", AppDeployer, upgrade).destructive(),
     Action::new("db-password", AppDeployer, change_password),
+    Action::new("db-kill", AppDeployer, end_session).destructive().urgent(),
     Action::new("db-remove", Deployer, remove).destructive(),
 ];
 
@@ -195,6 +196,15 @@ fn change_password(form: &mut Form) -> Declared {
     let now = form.switch("--now", "Revoke the old password first");
     let request = v1::ChangeDatabasePasswordRequest { tenant: String::new(), name, now };
     Ok(operate(rpc::database_admin::CHANGE_PASSWORD, request, "Started"))
+}
+
+fn end_session(form: &mut Form) -> Declared {
+    let name = form.subject("End session", "name", "db kill");
+    let pid = form.subject("End session", "pid", "db kill");
+    let message = format!("Ended session {pid} of {name}.");
+    let request =
+        v1::EndDatabaseSessionRequest { tenant: String::new(), name, pid: number("the session", &pid)? };
+    Ok(announce(rpc::databases::END_SESSION, request, message))
 }
 
 fn remove(form: &mut Form) -> Declared {

@@ -5,7 +5,7 @@ use crate::pages::{Context, Page, monitoring};
 use crate::states::{State, Tone};
 use crate::widgets::{self, Bytes, badge, link, local_time, prose, section, time};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 pub(in crate::pages) async fn list(context: &Context) -> Page {
     let has_store = context.identity().deploys_in_whole_tenant()
@@ -97,6 +97,7 @@ pub(in crate::pages) async fn render(context: &Context, name: &str) -> Page {
     }
 
     parts.extend([
+        activity(context, &status).await,
         section("Apps", attach, attachments(context, std::slice::from_ref(&status), "")),
         backups(context, &status),
         section("Members", html! {}, members(context, &status)),
@@ -134,6 +135,36 @@ fn usage(usage: &v1::DatabaseUsage) -> Markup {
         } }
         div { dt { "Longest transaction" } dd { (usage.longest_transaction_seconds) " s" } }
     } }
+}
+
+/// Postgres's blocking sessions and slowest statements, or Valkey's memory.
+async fn activity(context: &Context, status: &v1::DatabaseStatus) -> Markup {
+    if !status.members.iter().any(|member| member.role == "primary" && member.ready) {
+        return html! {};
+    }
+    let request = v1::GetDatabaseActivityRequest { tenant: String::new(), name: status.name.clone() };
+    let activity = match context.sample(rpc::databases::GET_ACTIVITY, request).await {
+        Ok(activity) => activity,
+        Err(error) => return section("Activity", html! {}, widgets::unavailable(&error)),
+    };
+
+    let body = html! {
+        @for it in &activity.blockers { p class="banner" id={ "session-" (it.pid) } {
+            (prose(&it.summary)) " "
+            @if status.may_change {
+                (context.button("End session", "db-kill", &[("name", &status.name), ("pid", &it.pid.to_string())]))
+            }
+        } }
+        ul class="lines" { @for it in &activity.statements {
+            li { (it.duration_ms) " ms, " (it.client) ": " code { (it.statement) } }
+        } }
+        @if let Some(memory) = &activity.memory {
+            p { "Memory: " (memory.summary) }
+        } @else if activity.blockers.is_empty() {
+            p class="dim" { "No session blocks another." }
+        }
+    };
+    section("Activity", html! {}, body)
 }
 
 /// Empty without any.
