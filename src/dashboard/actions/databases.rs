@@ -125,9 +125,31 @@ fn fork(form: &mut Form) -> Declared {
 
 async fn restore(form: &mut Form) -> Declared {
     let context = form.context();
-    let name = if form.is_posted { context.field("name").to_owned() } else { show_backups(form).await? };
-    form.name("Restore", if context.field("name").is_empty() { "a database" } else { &name }, "db restore");
-    form.argument(&name);
+    let name = form.subject("Restore", "name", "db restore");
+    if !form.is_posted {
+        let request = v1::ListDatabaseArchivesRequest { name: name.clone(), ..Default::default() };
+        // It reads the store, which may take longer than a page waits.
+        let archives = context.client.write(rpc::database_archives::LIST, request).await?;
+        if archives.windows.is_empty() && (!name.is_empty() || archives.names.is_empty()) {
+            return Err(Status::not_found(format!(
+                "There is no backup to restore yet. {}",
+                archives.problem
+            )));
+        }
+        if name.is_empty() {
+            let choices = html! { @for name in &archives.names {
+                p { (context.button(name, "db-restore", &[("name", name.as_str())])) }
+            } };
+            return Ok(Work::View(Outcome::report("Restore the backups of", choices)));
+        }
+        form.show(html! {
+            @if !archives.problem.is_empty() { p class="banner" { (widgets::prose(&archives.problem)) } }
+            @for it in &archives.windows {
+                // The field has whole seconds, and the first one must be within the range.
+                p class="dim" { "Restorable from " (local_time(it.from_ms.next_multiple_of(1000))) " to " (local_time(it.until_ms)) }
+            }
+        });
+    }
 
     let at = form.input("at", "Your local time, or empty for the latest").local_time().value();
     let at_ms = log_search::time_ms(&at, context.field("zone"))?;
@@ -140,12 +162,18 @@ async fn restore(form: &mut Form) -> Declared {
         ..Default::default()
     };
 
-    let exists = context.is_database(context.field("name"));
-    let initial = if exists { format!("{name}-restored") } else { String::new() };
+    let initial = if context.is_database(&name) { format!("{name}-restored") } else { String::new() };
     let field =
         form.input("new", "New database").initial(&initial).hint("the same name, if that was removed");
     let new_name = Some(field.value()).filter(|new| !new.is_empty()).unwrap_or_else(|| name.clone());
-    if exists && form.switch("--keep-name", &format!("Instead, restart {name} on that data")) {
+
+    let mut choices = vec![""];
+    choices.extend(context.apps().iter().filter(|status| status.is_database).map(states::app_name));
+    let replaced = form.input("replace", "Or replace the data of").hint("none").among(&choices).value();
+    if form.flag("--keep-name", !replaced.is_empty()) {
+        let new_name = if replaced == name { String::new() } else { replaced };
+        form.option("--name", &new_name);
+        let request = v1::CopyDatabaseRequest { replaces_new: !new_name.is_empty(), new_name, ..request };
         return Ok(operate(rpc::database_admin::RESTORE, request, "Started"));
     }
 
@@ -158,27 +186,6 @@ async fn restore(form: &mut Form) -> Declared {
             &new_name,
         )
     }))
-}
-
-/// Shows the times that can be restored, or else the databases that have backups. Returns the chosen one.
-async fn show_backups(form: &mut Form) -> Result<String, Status> {
-    let context = form.context();
-    let name = form.parameter("name");
-    let request = v1::ListDatabaseArchivesRequest { name: name.clone(), ..Default::default() };
-    // It reads the store, which may take longer than a page waits.
-    let archives = context.client.write(rpc::database_archives::LIST, request).await?;
-    if archives.windows.is_empty() && (!name.is_empty() || archives.names.is_empty()) {
-        return Err(Status::not_found(format!("There is no backup to restore yet. {}", archives.problem)));
-    }
-
-    form.show(html! {
-        @if !archives.problem.is_empty() { p class="banner" { (widgets::prose(&archives.problem)) } }
-        @for it in &archives.windows {
-            // The field has whole seconds, and the first one must be within the range.
-            p class="dim" { "Restorable from " (local_time(it.from_ms.next_multiple_of(1000))) " to " (local_time(it.until_ms)) }
-        }
-    });
-    Ok(if name.is_empty() { form.input("name", "Backups of").among(&archives.names).value() } else { name })
 }
 
 fn upgrade(form: &mut Form) -> Declared {

@@ -1,7 +1,7 @@
 // Opens dialogs and submits forms. The server replies with `html`, `message`, `location` or `error`.
 
 import { parse } from "./patch.js";
-import { Plan, fieldsOf } from "./plan.js";
+import { Plan, fieldsOf, withLocalTimes } from "./plan.js";
 
 const dialog = document.getElementById("dialog");
 
@@ -86,7 +86,7 @@ export async function submit(form, body = fieldsOf(form)) {
   if (button) button.textContent = label;
 
   if (reply.error) {
-    if (error?.isConnected) error.textContent = reply.error;
+    if (error?.isConnected) error.textContent = withLocalTimes(reply.error);
     else toast(reply.error);
   } else if (reply.html) {
     open(reply.html);
@@ -105,7 +105,7 @@ let hiding;
 export function toast(text) {
   const box = document.getElementById("toast");
   if (!box) return;
-  box.textContent = text;
+  box.textContent = withLocalTimes(text);
   clearTimeout(hiding);
   hiding = setTimeout(() => box.replaceChildren(), 4000 + 60 * text.length);
 }

@@ -14,6 +14,17 @@ export function fieldsOf(form) {
   return fields;
 }
 
+/**
+ * Writes the server's times in the browser's time zone, except in commands and attributes.
+ * @param {string} text
+ */
+export function withLocalTimes(text) {
+  return text.replace(/(?<!"|--\w+ )\d{4}-\d\d-\d\dT[\d:]{8}(\.\d+)?Z/g, (time, fraction) => {
+    const local = new Date(time).toLocaleString();
+    return fraction ? local.replace(/\d[:.]\d\d[:.]\d\d(?![.\d])/, `$&${fraction}`) : local;
+  });
+}
+
 export class Plan {
   /** The fingerprint of the plan on the screen. Empty if the action may go ahead without one. */
   #fingerprint = "";
@@ -75,7 +86,7 @@ export class Plan {
     const command = this.form.querySelector("[data-cli]");
     if (command && reply.command !== undefined) command.innerHTML = reply.command;
     if (this.region && reply.plan === undefined) this.region.textContent = `No plan: ${reply.error}`;
-    else if (this.region) this.region.innerHTML = reply.plan;
+    else if (this.region) this.region.innerHTML = withLocalTimes(reply.plan);
     if (reply.isRefused) this.form.classList.add("refused");
     this.#fingerprint = reply.fingerprint ?? (this.isUrgent ? "" : NO_PLAN);
     this.form.removeAttribute("data-outdated");

@@ -132,7 +132,7 @@ fn of_replacement(state: &ClusterState, key: &AppKey, plan: &DatabaseReplacement
     }];
 
     effects.push(match plan.keeps_name {
-        true => format!("Its present data stays as database {target}."),
+        true => format!("Its present data stays as database {target}, from which a restore brings it back."),
         false => {
             format!("Its apps are attached to {target} and rolled out. {source} then admits only superusers.")
         }

@@ -152,7 +152,7 @@ async fn activity(context: &Context, status: &v1::DatabaseStatus) -> Markup {
         @for it in &activity.blockers { p class="banner" id={ "session-" (it.pid) } {
             (prose(&it.summary)) " "
             @if status.may_change {
-                (context.button("End session", "db-kill", &[("name", &status.name), ("pid", &it.pid.to_string())]))
+                (context.button("End session", "db-kill", &[("name", status.name.as_str()), ("pid", it.pid.to_string().as_str())]))
             }
         } }
         ul class="lines" { @for it in &activity.statements {
@@ -219,7 +219,9 @@ fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
         @if backups.last_backup_ms > 0 { p { "The last full backup was " (time(backups.last_backup_ms)) "." } }
         @if backups.latest_restore_ms > 0 { p {
             "Restorable to any time from " (local_time(backups.earliest_restore_ms.next_multiple_of(1000))) " to "
-            (local_time(backups.latest_restore_ms)) "."
+            // A restore first uploads the newest commits.
+            @if backups.enabled && backups.problem.is_empty() { "now" } @else { (local_time(backups.latest_restore_ms)) }
+            ". Restore lists earlier ranges too."
         } }
     };
     section("Backups", actions, body)
