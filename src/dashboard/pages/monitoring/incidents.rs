@@ -11,6 +11,19 @@ use nodectl_proto::{rpc, v1};
 const RECENT_MAX: usize = 5;
 /// The time that the charts show on each side of an incident.
 const MARGIN_MS: u64 = 600_000;
+/// The kinds of event that may cause an incident, and the label and the page of the control that helps.
+const CONTROLS: [(&[&str], &str, &str); 10] = [
+    (&["deploy", "setting", "probe", "crash"], "Roll back", "apps/APP?tab=releases"),
+    (&["oom-kill", "cpu-throttling"], "Raise its limits", "apps/APP?tab=settings"),
+    (&["traffic"], "Block clients", "apps/APP?tab=routes"),
+    (&["traffic", "scale", "stop"], "Scale or start it", "apps/APP"),
+    (&["lock", "slow-statement", "connections", "memory-full"], "See its sessions", "databases/APP"),
+    (&["database"], "See its databases", "databases?q=APP"),
+    (&["unrouted", "certificate"], "Change its domains", "apps/APP?tab=routes"),
+    (&["job", "job-failed"], "Pause or retry the job", "apps/APP?tab=jobs"),
+    (&["volume", "backup-pause"], "See its volumes", "apps/APP?tab=volumes"),
+    (&["node", "node-busy", "node-lost", "instance"], "See its instances", "apps/APP"),
+];
 
 /// Returns the equivalent command, and the parts of the tab.
 pub(in crate::pages) async fn render(context: &Context, app: &str) -> (String, Vec<Markup>) {
@@ -113,10 +126,22 @@ fn details(app: &str, incident: &v1::Incident) -> Markup {
             }
             @for warning in &incident.warnings { li class="dim" { (widgets::prose(warning)) } }
         }
+        (controls(app, incident))
         @if !incident.last_lines.is_empty() {
             p class="dim" { "The last lines of " (incident.last_lines_of) ":" }
             pre class="output" tabindex="0" { (incident.last_lines.join("\n")) }
         }
+    } }
+}
+
+fn controls(app: &str, incident: &v1::Incident) -> Markup {
+    let has_event =
+        |kinds: &[&str]| incident.coincided.iter().any(|mark| kinds.contains(&mark.kind.as_str()));
+    html! { p {
+        @for (_, label, page) in CONTROLS.iter().filter(|(kinds, ..)| has_event(kinds)) {
+            a class="button" href={ "/ui/" (page.replace("APP", app)) } { (label) } " "
+        }
+        @if incident.errors > 0 { a class="button" href={ "/ui/apps/" (app) "?tab=routes" } { "Start maintenance" } }
     } }
 }
 

@@ -26,6 +26,9 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
             "Backups go to " code { (store.url) } @if !store.endpoint.is_empty() { " at " code { (store.endpoint) } }
             ", on the schedule " code { (store.schedule) } ". They are kept for "
             (format_period(Duration::from_millis(store.retention_ms))) "."
+            @if store.url == nodectl_model::backup::built_in::URL {
+                " That store is on the cluster's own disks. Only a bucket or a directory elsewhere survives their loss."
+            }
         } }
         Ok(_) => {}
         Err(error) => { (widgets::unavailable(error)) }

@@ -27,7 +27,12 @@ pub(in crate::pages) async fn list(context: &Context) -> Page {
 }
 
 fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Markup {
-    databases.retain(|it| context.matches(&|| format!("{} {} {}", it.name, it.engine, it.state)));
+    databases.retain(|it| {
+        context.matches(&|| {
+            let apps: Vec<&str> = it.attachments.iter().map(|attachment| attachment.app.as_str()).collect();
+            format!("{} {} {} {}", it.name, it.engine, it.state, apps.join(" "))
+        })
+    });
     let mut rows = databases.iter().map(|it| {
         let ready = it.members.iter().filter(|member| member.ready).count();
         let lag = it.members.iter().filter_map(|member| member.lag_bytes).max();
