@@ -65,8 +65,9 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
         // The audit log records the user as the request names it. A name that could be an ID might select another.
         let is_like_id = user.name.contains('#') || user.name.chars().all(|c| c.is_ascii_hexdigit());
         let is_unique = !is_like_id && users.iter().filter(|other| other.name == user.name).count() == 1;
+        let id = if is_unique { user.name.clone() } else { format!("{}#{}", user.name, user.id) };
         let of_user = [
-            ("id", if is_unique { user.name.as_str() } else { user.id.as_str() }),
+            ("id", id.as_str()),
             ("name", user.name.as_str()),
             ("tenant", tenant),
             ("role", role),

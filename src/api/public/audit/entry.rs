@@ -11,6 +11,9 @@ use tonic::{Code, Status};
 
 const NAME_BYTES_MAX: usize = 80;
 const TEXT_BYTES_MAX: usize = 200;
+/// For the methods whose detail lists variables: enough for a pasted file of a hundred.
+const NAMES_BYTES_MAX: usize = 2000;
+const LISTING_METHODS: [&str; 2] = ["Config/Change", "Edits/SetSecret"];
 /// The start of every token.
 const TOKEN_PREFIX: &str = "nodectl1-";
 
@@ -34,6 +37,7 @@ pub(super) fn describe(call: &Call, subject: &Subject) -> AuditEntry {
     let is_own = |name: &str| is_admitted && tenant.as_ref().is_some_and(|tenant| tenant.as_str() == name);
     let app = subject.task.as_ref().filter(|(tenant, _)| is_own(tenant)).map_or(&subject.app, |(_, app)| app);
     let presented_token = subject.token.as_ref().map(|id| format!("token {id}"));
+    let is_listing = is_admitted && LISTING_METHODS.contains(&call.method.as_str());
     AuditEntry {
         user: clean(subject.user.as_ref().unwrap_or(&call.name), NAME_BYTES_MAX),
         credential: clean(&credential(call).or(presented_token).unwrap_or_default(), NAME_BYTES_MAX),
@@ -42,7 +46,7 @@ pub(super) fn describe(call: &Call, subject: &Subject) -> AuditEntry {
         tenant: tenant.filter(|_| is_admitted),
         app: clean(app, NAME_BYTES_MAX),
         target,
-        detail: clean(&detail, TEXT_BYTES_MAX),
+        detail: clean(&detail, if is_listing { NAMES_BYTES_MAX } else { TEXT_BYTES_MAX }),
         count: 1,
         ..AuditEntry::default()
     }
