@@ -38,7 +38,8 @@ pub use auth::authorizer::{Authorizer, catch_up};
 pub use auth::table::{CallerKind, allowed};
 pub use host::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
-    LogLine, LogQuery, LogSource, LogStream, Progress, Secured, Step, TerminalSize, VolumeUsage,
+    LogLine, LogQuery, LogSource, LogStream, NodeCalls, NodeHandle, Progress, Secured, Step, TerminalSize,
+    VolumeUsage,
 };
 pub use middleware::access::is_to_a_stranger;
 #[doc(inline)]
@@ -54,7 +55,8 @@ pub use nodectl_forge::git;
 pub use peer::blobs::{Blobs, ImageKeeper, Keeping};
 pub use peer::blobs_remote::RemoteBlobs;
 pub use peer::identity::{RENEWAL_PROOF_KEY, SESSION_KEY};
-pub use peer::machine::{Machine, Remote};
+pub use peer::machine::Machine;
+pub use peer::remote::Remote;
 pub use public::cluster::backup::write_backup;
 pub use public::cluster::members::{Gatekeeper, is_member};
 pub use public::ingress::IngressStatus;

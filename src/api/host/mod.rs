@@ -3,20 +3,18 @@
 //!
 //! Every [`HostError`] message is shown to users.
 
-use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
 mod image_config;
+pub(crate) mod node;
+mod requests;
 
+pub use node::{NodeCalls, NodeHandle};
 pub use nodectl_controller::fault::HostError;
+pub use nodectl_proto::v1::VolumeUsage;
 
 use bytes::Bytes;
 use nodectl_model::address::{NodeReply, NodeRequest};
-use nodectl_model::app::front_page::{FrontPage, PageReply};
-use nodectl_model::app::uptest::UptestResult;
-use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::app::volume::layer_files::LayerFiles;
 use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId, ProcessName};
 use nodectl_model::manifest::ImageFacts;
-use nodectl_model::time::Timestamp;
 use nodectl_proto::backup::pipe::Chunks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -27,6 +25,12 @@ pub type LogStream = std::pin::Pin<Box<dyn Stream<Item = Result<LogItem, HostErr
 
 #[tonic::async_trait]
 pub trait Host: Send + Sync + 'static {
+    /// The receiver of calls to a node; `None` is this one.
+    fn node(&self, id: Option<NodeId>) -> NodeHandle<'_>;
+
+    /// The node that has an instance, or its log; `None` if that is not known.
+    fn node_of(&self, instance: InstanceId) -> Option<NodeId>;
+
     /// The normal form of an image's name: `shop` is `shop:latest`. Pure.
     ///
     /// # Errors
@@ -41,13 +45,6 @@ pub trait Host: Send + Sync + 'static {
 
     /// Waits, for a few seconds at most, until this node's proxy serves the routes of the state at `index`.
     async fn wait_for_routes(&self, index: u64);
-
-    /// Waits until the proxy of a node has a change; `None` is this node. The caller sets the deadline.
-    async fn await_proxy(
-        &self,
-        node: Option<NodeId>,
-        request: nodectl_proto::v1::AwaitProxyRequest,
-    ) -> Result<(), HostError>;
 
     /// The state of this node's HTTPS and public TCP listeners.
     fn ingress(&self) -> super::IngressStatus;
@@ -103,46 +100,8 @@ pub trait Host: Send + Sync + 'static {
     /// `dry_run`, only counts it.
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError>;
 
-    /// The app's instances whose logs are kept here, including removed ones, oldest first.
+    /// The app's instances whose logs are kept on a node that responds, including removed ones, oldest first.
     async fn kept_logs(&self, key: &AppKey) -> Result<Vec<LogSource>, HostError>;
-
-    /// Streams one instance's log, oldest first. Ends at the current end of the log or, with `follow`, when
-    /// the instance is gone. An instance that has not written yet has an empty log.
-    async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError>;
-
-    /// A volume's disk usage on its node; `None` if it was never mounted, and [`HostError::NotFound`] if its
-    /// data is missing. The volume may be in the trash.
-    async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError>;
-
-    /// Whether a file in the volume has been created, modified or removed since that time.
-    async fn is_volume_written(&self, volume: &VolumeRecord, since: Timestamp) -> Result<bool, HostError>;
-
-    /// A volume's content as a tar archive; [`HostError::NotFound`] if it was never mounted.
-    async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError>;
-
-    /// Volumes that are in use on `node`, as of one moment: a section with a tar archive for each.
-    async fn export_live_volumes(
-        &self,
-        node: NodeId,
-        request: nodectl_proto::v1::LiveVolumesRequest,
-    ) -> Result<Chunks, HostError>;
-
-    /// Stores `tar` durably on the volume's node; it takes effect when the record is committed.
-    async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError>;
-
-    /// Fails with [`HostError::Exhausted`] if the volume's node has no space for a copy of that size.
-    async fn check_volume_space(&self, volume: &VolumeRecord, required: VolumeUsage)
-    -> Result<(), HostError>;
-
-    /// Has a node take one step in the copy of a volume that moves.
-    async fn copy_volume(
-        &self,
-        node: NodeId,
-        request: VolumeCopyRequest,
-    ) -> Result<VolumeCopyReply, HostError>;
-
-    /// Deletes the staged content for a record that the cluster rejected.
-    async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError>;
 
     /// Has a node work on the backup store; `None` is this node. Dropping the future stops the job.
     async fn run_backup_job(
@@ -162,35 +121,6 @@ pub trait Host: Send + Sync + 'static {
     /// Every blob of an image, for a backup.
     async fn image_blobs(&self, image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError>;
 
-    /// Recent requests that a node's proxy received; `None` is this node.
-    async fn access_log(
-        &self,
-        node: Option<NodeId>,
-        query: NodeAccessLogRequest,
-    ) -> Result<NodeAccessLogReply, HostError>;
-
-    /// A node's metrics in the OpenMetrics text format; `None` is this node.
-    async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError>;
-
-    /// Measures the disk of `node`; `None` is this node.
-    async fn measure_disk(&self, node: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError>;
-
-    /// Checks the port of an outside service on the host of `node`.
-    async fn check_host_port(
-        &self,
-        node: NodeId,
-        address: std::net::SocketAddr,
-    ) -> Result<nodectl_proto::v1::HostPortReply, HostError>;
-
-    /// Requests a page from an instance.
-    async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError>;
-
-    /// The data in the writable layer of an instance.
-    async fn scan_layer(&self, instance: InstanceId) -> Result<LayerFiles, HostError>;
-
-    /// Runs all uptests of an instance. Dropping the future ends them.
-    async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError>;
-
     /// Sends a directive to a Postgres member on this node and returns its report, both as JSON.
     async fn exchange_with_member(
         &self,
@@ -203,9 +133,6 @@ pub trait Host: Send + Sync + 'static {
         &self,
         request: nodectl_proto::v1::NodeDrillRequest,
     ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError>;
-
-    /// Starts a command in a running instance, confined as the instance is.
-    async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError>;
 }
 
 /// An image as it is stored here.
@@ -310,12 +237,6 @@ impl Progress {
     pub(crate) fn set_fraction(&self, stage: &'static str, bytes: u64, total_bytes: u64) {
         self.0.send_replace(Step { stage, bytes, total_bytes });
     }
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VolumeUsage {
-    pub bytes: u64,
-    pub files: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

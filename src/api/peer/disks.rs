@@ -4,7 +4,6 @@
 use super::agents::node_of;
 use crate::host::Host;
 use crate::{Api, Fault};
-use nodectl_model::app::volume::VolumeRecord;
 use nodectl_proto::v1;
 use nodectl_proto::v1::node_disks_server::NodeDisksServer;
 use std::sync::Arc;
@@ -25,17 +24,14 @@ impl NodeDisks {
 #[nodectl_macros::async_impl]
 impl v1::node_disks_server::NodeDisks for NodeDisks {
     async fn measure(&self, _: Request<v1::DiskRequest>) -> Result<Response<v1::DiskReport>, Status> {
-        Ok(Response::new(self.host.measure_disk(None).await.map_err(Fault::from)?))
+        Ok(Response::new(self.host.node(None).measure_disk().await.map_err(Fault::from)?))
     }
 
     async fn copy_volume(
         &self,
         request: Request<v1::VolumeCopyRequest>,
     ) -> Result<Response<v1::VolumeCopyReply>, Status> {
-        let request = request.into_inner();
-        let record = VolumeRecord::try_from(request.volume.clone().unwrap_or_default())
-            .map_err(|error| Fault::Invalid(error.to_string()))?;
-        Ok(Response::new(self.host.copy_volume(record.node, request).await.map_err(Fault::from)?))
+        Ok(Response::new(self.host.node(None).copy_volume(request.into_inner()).await.map_err(Fault::from)?))
     }
 
     async fn release_images(

@@ -16,4 +16,5 @@ pub(super) mod identity;
 pub(super) mod logs;
 pub(super) mod machine;
 pub(super) mod projection;
+pub(crate) mod remote;
 mod standbys;

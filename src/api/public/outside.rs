@@ -75,7 +75,8 @@ impl v1::outside_server::Outside for Api {
 #[nodectl_macros::async_impl]
 impl HostPorts for Api {
     async fn check(&self, node: NodeId, address: SocketAddr) -> Result<v1::HostPortReply, EffectError> {
-        Ok(self.host.check_host_port(node, address).await?)
+        let request = v1::HostPortRequest { address: address.to_string() };
+        Ok(self.host.node(Some(node)).check_host_port(request).await?)
     }
 }
 
@@ -85,7 +86,8 @@ impl Api {
         let Some(node) = guard::node_of(state, declaration) else { return Ok(()) };
         for address in declaration.parse_addresses()? {
             for server in servers_of(&address).await? {
-                if self.host.check_host_port(node.id, server.address).await?.is_own {
+                let request = v1::HostPortRequest { address: server.address.to_string() };
+                if self.host.node(Some(node.id)).check_host_port(request).await?.is_own {
                     return Err(server.refusal(&Forbidden::OwnPort).into());
                 }
             }

@@ -106,7 +106,7 @@ impl Api {
             };
 
             let host = self.host.clone();
-            calls.push(async move { (name, host.access_log(Some(id), query).await) });
+            calls.push(async move { (name, host.node(Some(id)).access_log(query).await) });
         }
 
         let mut pages = futures_util::stream::iter(calls).buffer_unordered(CONCURRENT_NODES);

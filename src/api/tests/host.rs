@@ -8,13 +8,11 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::front_page::{FrontPage, PageReply};
-use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::layer_files::LayerFiles;
 use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId};
-use nodectl_model::time::Timestamp;
 use nodectl_proto::backup::pipe::Chunks;
-use nodectl_proto::v1::{self, NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
+use nodectl_proto::v1::{self, VolumeCopyReply, VolumeCopyRequest};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -105,6 +103,14 @@ pub fn digest_of(content: &[u8]) -> Digest {
 
 #[tonic::async_trait]
 impl Host for TestHost {
+    fn node(&self, _: Option<NodeId>) -> NodeHandle<'_> {
+        NodeHandle::Local(self)
+    }
+
+    fn node_of(&self, _: InstanceId) -> Option<NodeId> {
+        None
+    }
+
     fn image_name(&self, written: &str) -> Result<String, String> {
         if written.contains(' ') {
             return Err(format!("{written:?} is no image name"));
@@ -120,17 +126,8 @@ impl Host for TestHost {
         *self.removed.lock().expect("no panic") == Some(node)
     }
 
-    async fn await_proxy(&self, _: Option<NodeId>, request: v1::AwaitProxyRequest) -> Result<(), HostError> {
-        self.awaited_proxies.lock().expect("no panic").push(request);
-        Ok(())
-    }
-
     async fn wait_for_routes(&self, index: u64) {
         self.awaited_routes.lock().expect("no panic").push(index);
-    }
-
-    async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError> {
-        Ok(format!("up 1 of {node:?}\n"))
     }
 
     async fn image(&self, digest: &Digest) -> Result<Image, HostError> {
@@ -182,75 +179,8 @@ impl Host for TestHost {
         Ok(Freed { blobs: 1, layers: 2, bytes: 3, missed: Vec::new() })
     }
 
-    async fn kept_logs(&self, _: &AppKey) -> Result<Vec<LogSource>, HostError> {
-        Ok(self.kept.lock().expect("no panic").clone())
-    }
-
-    async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
-        if *self.unreachable.lock().expect("no panic") == Some(instance) {
-            return Err(HostError::Unable("node node-2 can't be reached".into()));
-        }
-
-        let lines = self.logs.lock().expect("no panic").entry(instance).or_default().subscribe();
-        let kept = lines.borrow().clone();
-        let skip = query.tail.map_or(0, |tail| kept.len().saturating_sub(tail as usize));
-        let since = query.since_unix_nanos.unwrap_or(0);
-        let next = kept.len();
-        let kept = kept.into_iter().skip(skip).filter(move |line| line.at_unix_nanos >= since);
-        let kept = futures_util::stream::iter(kept.map(LogItem::Line).map(Ok).collect::<Vec<_>>());
-        if !query.follow {
-            return Ok(Box::pin(kept));
-        }
-
-        let caught_up = futures_util::stream::iter([Ok(LogItem::CaughtUp)]);
-        let live = futures_util::stream::unfold((lines, next), |(mut lines, next)| async move {
-            let line = lines.wait_for(|lines| lines.len() > next).await.ok()?[next].clone();
-            Some((Ok(LogItem::Line(line)), (lines, next + 1)))
-        });
-        Ok(Box::pin(kept.chain(caught_up).chain(live)))
-    }
-
-    async fn is_volume_written(&self, _: &VolumeRecord, _: Timestamp) -> Result<bool, HostError> {
-        Ok(false)
-    }
-
-    async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
-        match volume.key.slot {
-            1 => Ok(Some(VolumeUsage { bytes: 4096, files: 1 })),
-            _ => Err(HostError::Unable("node node-2 can't be reached".into())),
-        }
-    }
-
-    async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
-        if request.command[0] == "absent" {
-            let text = "shop/web.1 has no command `absent`".into();
-            return Err(HostError::Command { text, exit_status: 127 });
-        }
-        *self.exec.lock().expect("no panic") = Some(request);
-
-        let (input, mut inputs) = mpsc::channel(4);
-        let (outputs, output) = mpsc::channel(4);
-        let hung_up = self.hung_up.clone();
-        tokio::spawn(async move {
-            while let Some(input) = inputs.recv().await {
-                let message = match input {
-                    ExecInput::Stdin(data) => ExecOutput::Stdout(data),
-                    ExecInput::Resize(size) => {
-                        ExecOutput::Stderr(format!("{}x{}", size.rows, size.columns).into())
-                    }
-                    ExecInput::Signal(number) => ExecOutput::Exit(128 + number),
-                    ExecInput::Eof => ExecOutput::Exit(0),
-                };
-
-                let is_over = matches!(message, ExecOutput::Exit(_));
-                if outputs.send(message).await.is_err() || is_over {
-                    return;
-                }
-            }
-            hung_up.send_modify(|n| *n += 1);
-        });
-
-        Ok(ExecSession { input, output })
+    async fn kept_logs(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+        self.node(None).log_sources(app).await
     }
 
     fn proxy_address(&self) -> Option<std::net::SocketAddr> {
@@ -297,34 +227,6 @@ impl Host for TestHost {
         Secured::default()
     }
 
-    async fn export_live_volumes(
-        &self,
-        _: nodectl_model::ids::NodeId,
-        _: nodectl_proto::v1::LiveVolumesRequest,
-    ) -> Result<Chunks, HostError> {
-        Err(HostError::Unable("this host cannot export volumes".into()))
-    }
-
-    async fn export_volume(&self, _: &VolumeRecord) -> Result<Chunks, HostError> {
-        Err(HostError::Unable("this host cannot export volumes".into()))
-    }
-
-    async fn stage_volume(&self, _: &VolumeRecord, _: Chunks) -> Result<(), HostError> {
-        Err(HostError::Unable("this host cannot import volumes".into()))
-    }
-
-    async fn check_volume_space(&self, _: &VolumeRecord, _: VolumeUsage) -> Result<(), HostError> {
-        Ok(())
-    }
-
-    async fn copy_volume(&self, _: NodeId, _: VolumeCopyRequest) -> Result<VolumeCopyReply, HostError> {
-        Ok(VolumeCopyReply { failure: "this host cannot move volumes".into(), ..Default::default() })
-    }
-
-    async fn discard_staged_volume(&self, _: &VolumeRecord) -> Result<(), HostError> {
-        Ok(())
-    }
-
     async fn run_backup_job(
         &self,
         _: Option<NodeId>,
@@ -342,51 +244,155 @@ impl Host for TestHost {
         Err(HostError::Unable("this host cannot back up images".into()))
     }
 
-    async fn access_log(
-        &self,
-        _: Option<NodeId>,
-        _: NodeAccessLogRequest,
-    ) -> Result<NodeAccessLogReply, HostError> {
-        Err(HostError::Unable("this node has no proxy".into()))
-    }
-
-    async fn measure_disk(&self, _: Option<NodeId>) -> Result<v1::DiskReport, HostError> {
-        Err(HostError::Unable("this host cannot measure its disk".into()))
-    }
-
-    async fn check_host_port(
-        &self,
-        _: NodeId,
-        address: std::net::SocketAddr,
-    ) -> Result<v1::HostPortReply, HostError> {
-        let reply = nodectl_controller::outside::check_host_port(address).await;
-        reply.map_err(|error| HostError::Unable(format!("could not list the node's own ports: {error}")))
-    }
-
-    async fn request_page(&self, _: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
-        if page.host != "rejected.test" {
-            return Err(HostError::Unable("this host cannot request pages".into()));
-        }
-        let outcome = nodectl_model::app::front_page::PageOutcome::Status(400);
-        Ok(PageReply { outcome, log_tail: Vec::new(), last_status: None })
-    }
-
-    async fn scan_layer(&self, _: InstanceId) -> Result<LayerFiles, HostError> {
-        if *self.fails_scans.lock().expect("no panic") {
-            return Err(HostError::Unable("the node does not answer".into()));
-        }
-        Ok(self.layer.lock().expect("no panic").clone())
-    }
-
-    async fn run_uptests(&self, _: InstanceId) -> Result<Vec<UptestResult>, HostError> {
-        Err(HostError::Unable("this host cannot run uptests".into()))
-    }
-
     async fn exchange_with_member(&self, _: InstanceId, _: Vec<u8>) -> Result<Vec<u8>, HostError> {
         Err(HostError::Unable("this host runs no databases".into()))
     }
 
     async fn run_drill(&self, _: v1::NodeDrillRequest) -> Result<v1::NodeDrillReply, HostError> {
         Err(HostError::Unable("this host cannot run drills".into()))
+    }
+}
+
+#[tonic::async_trait]
+impl NodeCalls for TestHost {
+    async fn access_log(&self, _: v1::NodeAccessLogRequest) -> Result<v1::NodeAccessLogReply, HostError> {
+        Err(HostError::Unable("this node has no proxy".into()))
+    }
+
+    async fn await_proxy(&self, request: v1::AwaitProxyRequest) -> Result<v1::AwaitProxyReply, HostError> {
+        self.awaited_proxies.lock().expect("no panic").push(request);
+        Ok(v1::AwaitProxyReply {})
+    }
+
+    async fn check_host_port(&self, request: v1::HostPortRequest) -> Result<v1::HostPortReply, HostError> {
+        let reply =
+            nodectl_controller::outside::check_host_port(request.address.parse().expect("an address")).await;
+        reply.map_err(|error| HostError::Unable(format!("could not list the node's own ports: {error}")))
+    }
+
+    async fn discard_staged_volume(&self, _: v1::VolumeRecord) -> Result<v1::Nothing, HostError> {
+        Ok(v1::Nothing {})
+    }
+
+    async fn find_volume_write(&self, _: v1::VolumeWriteRequest) -> Result<v1::VolumeWriteReply, HostError> {
+        Ok(v1::VolumeWriteReply { is_written: false })
+    }
+
+    async fn kept_logs(&self, _: v1::KeptLogsRequest) -> Result<v1::KeptLogsReply, HostError> {
+        let kept = self.kept.lock().expect("no panic");
+        let logs = kept.iter().map(|log| v1::KeptLog {
+            instance: log.instance.0,
+            process: log.process.to_string(),
+            slot: log.slot,
+        });
+        Ok(v1::KeptLogsReply { logs: logs.collect() })
+    }
+
+    async fn metrics(&self, _: v1::MachineMetricsRequest) -> Result<v1::MachineMetricsReply, HostError> {
+        Ok(v1::MachineMetricsReply { text: "up 1\n".into() })
+    }
+
+    async fn request_page(&self, request: v1::PageRequest) -> Result<v1::PageReply, HostError> {
+        if FrontPage::from(request.page.expect("a page")).host != "rejected.test" {
+            return Err(HostError::Unable("this host cannot request pages".into()));
+        }
+        let outcome = nodectl_model::app::front_page::PageOutcome::Status(400);
+        Ok(PageReply { outcome, log_tail: Vec::new(), last_status: None }.into())
+    }
+
+    async fn run_uptests(&self, _: v1::NodeUptestRequest) -> Result<v1::NodeUptestReply, HostError> {
+        Err(HostError::Unable("this host cannot run uptests".into()))
+    }
+
+    async fn scan_layer(&self, _: v1::ScanLayerRequest) -> Result<v1::LayerFiles, HostError> {
+        if *self.fails_scans.lock().expect("no panic") {
+            return Err(HostError::Unable("the node does not answer".into()));
+        }
+        Ok((&*self.layer.lock().expect("no panic")).into())
+    }
+
+    async fn volume_usage(&self, request: v1::VolumeUsageRequest) -> Result<v1::VolumeUsageReply, HostError> {
+        let volume = VolumeRecord::try_from(request.volume.expect("a volume")).expect("a record");
+        match (request.required, volume.key.slot) {
+            (Some(_), _) => Ok(v1::VolumeUsageReply::default()),
+            (None, 1) => Ok(v1::VolumeUsageReply { usage: Some(VolumeUsage { bytes: 4096, files: 1 }) }),
+            (None, _) => Err(HostError::Unable("node node-2 can't be reached".into())),
+        }
+    }
+
+    async fn measure_disk(&self) -> Result<v1::DiskReport, HostError> {
+        Err(HostError::Unable("this host cannot measure its disk".into()))
+    }
+
+    async fn copy_volume(&self, _: VolumeCopyRequest) -> Result<VolumeCopyReply, HostError> {
+        Ok(VolumeCopyReply { failure: "this host cannot move volumes".into(), ..Default::default() })
+    }
+
+    async fn export_volume(&self, _: &VolumeRecord) -> Result<Chunks, HostError> {
+        Err(HostError::Unable("this host cannot export volumes".into()))
+    }
+
+    async fn export_live_volumes(&self, _: v1::LiveVolumesRequest) -> Result<Chunks, HostError> {
+        Err(HostError::Unable("this host cannot export volumes".into()))
+    }
+
+    async fn stage_volume(&self, _: &VolumeRecord, _: Chunks) -> Result<(), HostError> {
+        Err(HostError::Unable("this host cannot import volumes".into()))
+    }
+
+    async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
+        if *self.unreachable.lock().expect("no panic") == Some(instance) {
+            return Err(HostError::Unable("node node-2 can't be reached".into()));
+        }
+
+        let lines = self.logs.lock().expect("no panic").entry(instance).or_default().subscribe();
+        let kept = lines.borrow().clone();
+        let skip = query.tail.map_or(0, |tail| kept.len().saturating_sub(tail as usize));
+        let since = query.since_unix_nanos.unwrap_or(0);
+        let next = kept.len();
+        let kept = kept.into_iter().skip(skip).filter(move |line| line.at_unix_nanos >= since);
+        let kept = futures_util::stream::iter(kept.map(LogItem::Line).map(Ok).collect::<Vec<_>>());
+        if !query.follow {
+            return Ok(Box::pin(kept));
+        }
+
+        let caught_up = futures_util::stream::iter([Ok(LogItem::CaughtUp)]);
+        let live = futures_util::stream::unfold((lines, next), |(mut lines, next)| async move {
+            let line = lines.wait_for(|lines| lines.len() > next).await.ok()?[next].clone();
+            Some((Ok(LogItem::Line(line)), (lines, next + 1)))
+        });
+        Ok(Box::pin(kept.chain(caught_up).chain(live)))
+    }
+
+    async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
+        if request.command[0] == "absent" {
+            let text = "shop/web.1 has no command `absent`".into();
+            return Err(HostError::Command { text, exit_status: 127 });
+        }
+        *self.exec.lock().expect("no panic") = Some(request);
+
+        let (input, mut inputs) = mpsc::channel(4);
+        let (outputs, output) = mpsc::channel(4);
+        let hung_up = self.hung_up.clone();
+        tokio::spawn(async move {
+            while let Some(input) = inputs.recv().await {
+                let message = match input {
+                    ExecInput::Stdin(data) => ExecOutput::Stdout(data),
+                    ExecInput::Resize(size) => {
+                        ExecOutput::Stderr(format!("{}x{}", size.rows, size.columns).into())
+                    }
+                    ExecInput::Signal(number) => ExecOutput::Exit(128 + number),
+                    ExecInput::Eof => ExecOutput::Exit(0),
+                };
+
+                let is_over = matches!(message, ExecOutput::Exit(_));
+                if outputs.send(message).await.is_err() || is_over {
+                    return;
+                }
+            }
+            hung_up.send_modify(|n| *n += 1);
+        });
+
+        Ok(ExecSession { input, output })
     }
 }

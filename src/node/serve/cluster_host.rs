@@ -4,29 +4,18 @@
 use super::local_host::LocalHost;
 use crate::member::Cluster;
 use crate::storage::images::Images;
-use nodectl_api::{
-    ExecRequest, ExecSession, Freed, Host, HostError, Image, Loaded, LogQuery, LogSource, LogStream,
-    Progress, Remote, Secured, VolumeUsage,
-};
+use nodectl_api::{Freed, Host, HostError, Image, Loaded, LogSource, NodeHandle, Progress, Remote, Secured};
 use nodectl_model::address::{NodeReply, NodeRequest};
-use nodectl_model::app::front_page::{FrontPage, PageReply};
-use nodectl_model::app::uptest::UptestResult;
-use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::app::volume::layer_files::LayerFiles;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId};
-use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::Dialer;
 use nodectl_proto::backup::pipe::Chunks;
-use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 /// How many instance locations are cached, to find the logs of removed instances.
 const PLACES_KEPT: usize = 4096;
-/// A node that takes longer finishes its measurement, and has it ready for the next request.
-const MEASURE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(8);
 
 pub struct ClusterHost {
     pub here: Arc<LocalHost>,
@@ -43,23 +32,22 @@ impl ClusterHost {
         let (node, dialer) = (images.node, cluster.dialer.clone());
         Self { here, images, node, raft, dialer, cluster, places: Mutex::default() }
     }
-
-    fn remote(&self, node: NodeId) -> Remote {
-        let state = self.raft.view().state;
-        let name = state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string());
-        Remote::new(self.dialer.channel(node), name)
-    }
-
-    /// The node of an instance; `None` if it is this one, or not known.
-    fn elsewhere(&self, instance: InstanceId) -> Option<NodeId> {
-        let stands = self.raft.view().state.instance(instance).map(|instance| instance.node);
-        let stood = || self.places.lock().expect("no panic while it is locked").get(&instance).copied();
-        stands.or_else(stood).filter(|node| *node != self.node)
-    }
 }
 
 #[nodectl_macros::async_impl]
 impl Host for ClusterHost {
+    fn node(&self, id: Option<NodeId>) -> NodeHandle<'_> {
+        let Some(id) = id.filter(|id| *id != self.node) else { return NodeHandle::Local(&*self.here) };
+        let state = self.raft.view().state;
+        let name = state.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.name.to_string());
+        NodeHandle::Remote(Box::new(Remote::new(self.dialer.channel(id), name)))
+    }
+
+    fn node_of(&self, instance: InstanceId) -> Option<NodeId> {
+        let present = self.raft.view().state.instance(instance).map(|instance| instance.node);
+        present.or_else(|| self.places.lock().expect("no panic while it is locked").get(&instance).copied())
+    }
+
     fn image_name(&self, written: &str) -> Result<String, String> {
         self.here.image_name(written)
     }
@@ -100,54 +88,8 @@ impl Host for ClusterHost {
         self.here.wait_for_routes(index).await;
     }
 
-    async fn await_proxy(
-        &self,
-        node: Option<NodeId>,
-        request: nodectl_proto::v1::AwaitProxyRequest,
-    ) -> Result<(), HostError> {
-        match node.filter(|node| *node != self.node) {
-            None => self.here.await_proxy(None, request).await,
-            Some(node) => self.remote(node).await_proxy(request).await,
-        }
-    }
-
     fn ingress(&self) -> nodectl_api::IngressStatus {
         self.here.ingress()
-    }
-
-    async fn access_log(
-        &self,
-        node: Option<NodeId>,
-        query: NodeAccessLogRequest,
-    ) -> Result<NodeAccessLogReply, HostError> {
-        match node.filter(|node| *node != self.node) {
-            None => self.here.access_log(None, query).await,
-            Some(node) => self.remote(node).access_log(query).await,
-        }
-    }
-
-    async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError> {
-        match node.filter(|node| *node != self.node) {
-            None => self.here.metrics(None).await,
-            Some(node) => self.remote(node).metrics().await,
-        }
-    }
-
-    async fn measure_disk(&self, node: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError> {
-        let Some(node) = node.filter(|node| *node != self.node) else {
-            return self.here.measure_disk(None).await;
-        };
-
-        let mut client =
-            nodectl_proto::v1::node_disks_client::NodeDisksClient::new(self.dialer.channel(node));
-        let call = client.measure(nodectl_proto::v1::DiskRequest::default());
-        match tokio::time::timeout(MEASURE_TIMEOUT, call).await {
-            Ok(Ok(reply)) => Ok(reply.into_inner()),
-            Ok(Err(status)) => {
-                Err(HostError::Unable(format!("the node is unreachable: {}", status.message())))
-            }
-            Err(_) => Err(HostError::Unable("the node did not finish measuring its disk; try again".into())),
-        }
     }
 
     async fn image(&self, digest: &Digest) -> Result<Image, HostError> {
@@ -195,7 +137,7 @@ impl Host for ClusterHost {
 
     /// Collects from every node that responds. Logs on nodes that are down are omitted.
     async fn kept_logs(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
-        let mut found = self.here.kept_logs(app).await?;
+        let mut found = self.node(None).log_sources(app).await?;
         let state = self.raft.view().state;
         let others: Vec<NodeId> = state
             .nodes
@@ -203,8 +145,9 @@ impl Host for ClusterHost {
             .filter(|node| node.id != self.node && node.status == NodeStatus::Up)
             .map(|node| node.id)
             .collect();
-        let calls =
-            others.into_iter().map(|node| async move { (node, self.remote(node).kept_logs(app).await) });
+        let calls = others
+            .into_iter()
+            .map(|node| async move { (node, self.node(Some(node)).log_sources(app).await) });
         for (node, kept) in futures_util::future::join_all(calls).await {
             let Ok(kept) = kept else { continue };
             let mut places = self.places.lock().expect("no panic while it is locked");
@@ -217,31 +160,6 @@ impl Host for ClusterHost {
 
         found.sort_by_key(|source| source.instance);
         Ok(found)
-    }
-
-    async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
-        match self.elsewhere(instance) {
-            Some(node) => self.remote(node).log(instance, query).await,
-            None => self.here.log(instance, query).await,
-        }
-    }
-
-    async fn export_live_volumes(
-        &self,
-        node: NodeId,
-        request: nodectl_proto::v1::LiveVolumesRequest,
-    ) -> Result<Chunks, HostError> {
-        match node == self.node {
-            true => self.here.export_live_volumes(node, request).await,
-            false => self.remote(node).export_live_volumes(request).await,
-        }
-    }
-
-    async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
-        match volume.node == self.node {
-            true => self.here.export_volume(volume).await,
-            false => self.remote(volume.node).export_volume(volume).await,
-        }
     }
 
     async fn run_backup_job(
@@ -265,65 +183,9 @@ impl Host for ClusterHost {
         crate::storage::jobs::narrow(job)
     }
 
-    async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
-        match volume.node == self.node {
-            true => self.here.stage_volume(volume, tar).await,
-            false => self.remote(volume.node).stage_volume(volume, tar).await,
-        }
-    }
-
-    async fn copy_volume(
-        &self,
-        node: NodeId,
-        request: VolumeCopyRequest,
-    ) -> Result<VolumeCopyReply, HostError> {
-        if node == self.node {
-            return self.here.copy_volume(node, request).await;
-        }
-
-        let mut client =
-            nodectl_proto::v1::node_disks_client::NodeDisksClient::new(self.dialer.channel(node));
-        let reply = client.copy_volume(request).await;
-        reply
-            .map(tonic::Response::into_inner)
-            .map_err(|status| HostError::Unable(status.message().to_owned()))
-    }
-
-    async fn check_volume_space(
-        &self,
-        volume: &VolumeRecord,
-        required: VolumeUsage,
-    ) -> Result<(), HostError> {
-        match volume.node == self.node {
-            true => self.here.check_volume_space(volume, required).await,
-            false => self.remote(volume.node).check_volume_space(volume, required).await,
-        }
-    }
-
-    async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
-        match volume.node == self.node {
-            true => self.here.discard_staged_volume(volume).await,
-            false => self.remote(volume.node).discard_staged_volume(volume).await,
-        }
-    }
-
     async fn image_blobs(&self, image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
         let fetched = self.images.bring(image, &[], Default::default()).await?;
         Ok(crate::storage::transfer::export_image(&self.images.store, &fetched))
-    }
-
-    async fn is_volume_written(&self, volume: &VolumeRecord, since: Timestamp) -> Result<bool, HostError> {
-        match volume.node == self.node {
-            true => self.here.is_volume_written(volume, since).await,
-            false => self.remote(volume.node).is_volume_written(volume, since).await,
-        }
-    }
-
-    async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
-        match volume.node == self.node {
-            true => self.here.volume_usage(volume).await,
-            false => self.remote(volume.node).volume_usage(volume).await,
-        }
     }
 
     async fn exchange_with_member(
@@ -339,44 +201,5 @@ impl Host for ClusterHost {
         request: nodectl_proto::v1::NodeDrillRequest,
     ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError> {
         self.here.run_drill(request).await
-    }
-
-    async fn check_host_port(
-        &self,
-        node: NodeId,
-        address: std::net::SocketAddr,
-    ) -> Result<nodectl_proto::v1::HostPortReply, HostError> {
-        match node == self.node {
-            true => self.here.check_host_port(node, address).await,
-            false => self.remote(node).check_host_port(address).await,
-        }
-    }
-
-    async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
-        match self.elsewhere(instance) {
-            Some(node) => self.remote(node).request_page(instance, page).await,
-            None => self.here.request_page(instance, page).await,
-        }
-    }
-
-    async fn scan_layer(&self, instance: InstanceId) -> Result<LayerFiles, HostError> {
-        match self.elsewhere(instance) {
-            Some(node) => self.remote(node).scan_layer(instance).await,
-            None => self.here.scan_layer(instance).await,
-        }
-    }
-
-    async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
-        match self.elsewhere(instance) {
-            Some(node) => self.remote(node).run_uptests(instance).await,
-            None => self.here.run_uptests(instance).await,
-        }
-    }
-
-    async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
-        match self.elsewhere(request.instance) {
-            Some(node) => self.remote(node).exec(request).await,
-            None => self.here.exec(request).await,
-        }
     }
 }

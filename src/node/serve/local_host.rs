@@ -1,37 +1,20 @@
-//! Implements the API's host interface for local images and instances.
+//! Implements the API's host interface for a node by itself. `local_calls.rs` has the calls that other
+//! nodes can make too.
 
-use crate::logs::earlier::EarlierLines;
 use crate::state::proxy_progress::ProxyProgress;
 use crate::state::source::StateSource;
-use bytes::Bytes;
 use nodectl_agent::containers;
-use nodectl_api::{
-    ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem, LogLine, LogQuery,
-    LogSource, LogStream, Progress, Secured, VolumeUsage,
-};
-use nodectl_base::background;
+use nodectl_api::{Freed, Host, HostError, Image, Layer, Loaded, LogSource, NodeHandle, Progress, Secured};
 use nodectl_images::Limits;
 use nodectl_model::address::{NodeReply, NodeRequest};
-use nodectl_model::app::front_page::{FrontPage, PageReply};
-use nodectl_model::app::uptest::UptestResult;
-use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::app::volume::layer_files::LayerFiles;
-use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId, ProcessName};
-use nodectl_model::time::Timestamp;
+use nodectl_model::ids::{AppKey, Digest, InstanceId, NodeId};
 use nodectl_proto::backup::pipe::Chunks;
-use nodectl_proto::v1::{
-    AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest, VolumeCopyReply, VolumeCopyRequest,
-};
 use nodectl_proxy::Supervisor;
-use nodectl_runtime::{ExecSpec, logs};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, UNIX_EPOCH};
-use tokio::sync::mpsc;
+use std::time::{Duration, Instant};
 
-/// Poll interval for a followed log, short enough to go unnoticed.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long an API reply waits for a stalled proxy. The change itself is already committed.
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -134,6 +117,18 @@ fn loaded(imported: nodectl_images::Imported, host: &LocalHost) -> Loaded {
 
 #[nodectl_macros::async_impl]
 impl Host for LocalHost {
+    fn node(&self, _: Option<NodeId>) -> NodeHandle<'_> {
+        NodeHandle::Local(self)
+    }
+
+    fn node_of(&self, _: InstanceId) -> Option<NodeId> {
+        None
+    }
+
+    async fn kept_logs(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
+        self.node(None).log_sources(app).await
+    }
+
     fn image_name(&self, written: &str) -> Result<String, String> {
         nodectl_images::name::normalise(written).map_err(|error| error.to_string())
     }
@@ -142,14 +137,6 @@ impl Host for LocalHost {
         let runner =
             nodectl_agent::task::Runner::new(self.containers.clone(), self.images.clone(), &self.data_dir);
         Some(runner.with_cache(self.budget.cache.clone()))
-    }
-
-    async fn measure_disk(&self, _: Option<NodeId>) -> Result<nodectl_proto::v1::DiskReport, HostError> {
-        let budget = self.budget.clone();
-        let charges = self.containers.disk_status().charges.into_values().collect();
-        let report = tokio::task::spawn_blocking(move || budget.report(charges)).await;
-        let report = report.unwrap_or_else(|panic| Err(panic.into()));
-        report.map_err(|error| HostError::Failed(format!("could not measure the disk: {error:#}")))
     }
 
     fn http_port(&self) -> Option<u16> {
@@ -180,53 +167,8 @@ impl Host for LocalHost {
         self.proxy_progress.wait_for(index, ROUTES_TIMEOUT).await;
     }
 
-    async fn await_proxy(
-        &self,
-        _: Option<NodeId>,
-        request: nodectl_proto::v1::AwaitProxyRequest,
-    ) -> Result<(), HostError> {
-        self.proxy_progress.wait_for_change(request.routes_index).await;
-
-        let mut ingress = self.ingress.clone();
-        let published = ingress.wait_for(|status| status.controls_version >= request.controls_version);
-        published.await.map(drop).map_err(|_| HostError::Unable("the node is stopping".into()))?;
-        // Each worker of the proxy takes its messages in order, so its reply confirms the configuration.
-        let reply = self.supervisor.access_log(nodectl_proxy::AccessQuery::default()).await;
-        reply.map(drop).map_err(|error| HostError::Unable(error.to_string()))
-    }
-
     fn ingress(&self) -> nodectl_api::IngressStatus {
         self.ingress.borrow().clone()
-    }
-
-    async fn access_log(
-        &self,
-        _: Option<NodeId>,
-        query: NodeAccessLogRequest,
-    ) -> Result<NodeAccessLogReply, HostError> {
-        let NodeAccessLogRequest { tenant, app, process, after_unix_nanos } = query;
-        let query = nodectl_proxy::AccessQuery { request: 0, tenant, app, process, after_unix_nanos };
-        let page =
-            self.supervisor.access_log(query).await.map_err(|error| HostError::Unable(error.to_string()))?;
-
-        let entries = page.entries.into_iter().map(|entry| AccessLogEntry {
-            at_unix_nanos: entry.at_unix_nanos,
-            node: String::new(),
-            json: entry.json,
-        });
-        Ok(NodeAccessLogReply { entries: entries.collect(), until_unix_nanos: page.until_unix_nanos })
-    }
-
-    async fn metrics(&self, _: Option<NodeId>) -> Result<String, HostError> {
-        Ok(crate::metrics::page::page(
-            self.node,
-            &self.state_source,
-            &self.containers,
-            &self.supervisor,
-            self.started,
-            &self.data_dir,
-        )
-        .await)
     }
 
     async fn image(&self, digest: &Digest) -> Result<Image, HostError> {
@@ -297,45 +239,6 @@ impl Host for LocalHost {
         })
     }
 
-    async fn kept_logs(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
-        let found = logs::sources(&self.data_dir, &app.dotted());
-        let source = |source: logs::Source| {
-            Some(LogSource {
-                instance: InstanceId(source.instance),
-                process: ProcessName::new(&source.process).ok()?,
-                slot: source.slot,
-            })
-        };
-        Ok(found.into_iter().filter_map(source).collect())
-    }
-
-    async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
-        let data_dir = self.data_dir.clone();
-        let state_source = self.state_source.clone();
-        // A follower wants the present, not days of history first.
-        let assignment = state_source.assignment(self.node, instance).filter(|_| !query.follow);
-        let earlier = assignment.map(|assignment| EarlierLines { archive: self.logs.clone(), assignment });
-        // Bounds the lines buffered for a slow reader.
-        let (sender, receiver) = mpsc::channel(256);
-        background::spawn(async move {
-            let is_gone = || state_source.is_gone(instance);
-            send_log(&data_dir, instance, &query, earlier, &sender, is_gone).await;
-        });
-        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver)))
-    }
-
-    async fn export_live_volumes(
-        &self,
-        _node: NodeId,
-        request: nodectl_proto::v1::LiveVolumesRequest,
-    ) -> Result<Chunks, HostError> {
-        crate::storage::jobs::export_live_volumes(&self.containers, request)
-    }
-
-    async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
-        crate::storage::transfer::export_volume(self.containers.volumes(), volume)
-    }
-
     async fn run_backup_job(
         &self,
         _node: Option<NodeId>,
@@ -352,52 +255,6 @@ impl Host for LocalHost {
 
     fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob {
         crate::storage::jobs::narrow(job)
-    }
-
-    async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
-        self.budget.make_room_for_restore().await;
-        crate::storage::transfer::stage_volume(self.containers.volumes().clone(), volume.clone(), tar).await
-    }
-
-    async fn copy_volume(
-        &self,
-        _node: NodeId,
-        request: VolumeCopyRequest,
-    ) -> Result<VolumeCopyReply, HostError> {
-        if request.standby.is_some() {
-            return self.standbys.handle(self.containers.clone(), request).await;
-        }
-        self.moves.handle(self.containers.volumes().clone(), request).await
-    }
-
-    async fn check_volume_space(
-        &self,
-        _volume: &VolumeRecord,
-        required: VolumeUsage,
-    ) -> Result<(), HostError> {
-        self.budget.make_room_for_restore().await;
-        crate::storage::transfer::check_space(self.containers.volumes(), required.bytes, required.files)
-    }
-
-    async fn discard_staged_volume(&self, volume: &VolumeRecord) -> Result<(), HostError> {
-        crate::storage::transfer::discard_staged(self.containers.volumes().clone(), volume).await
-    }
-
-    async fn is_volume_written(&self, volume: &VolumeRecord, since: Timestamp) -> Result<bool, HostError> {
-        let volumes = self.containers.volumes().clone();
-        let record = volume.clone();
-        let search = move || crate::storage::writes::is_written(&volumes, &record, since);
-        background::blocking(search, HostError::Failed).await
-    }
-
-    async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
-        let (volumes, record) = (self.containers.volumes().clone(), volume.clone());
-        let measured = tokio::task::spawn_blocking(move || {
-            let content = crate::storage::transfer::locate_volume(&volumes, &record)?;
-            Ok(content.map(|content| nodectl_runtime::volumes::Usage::of(&content)))
-        });
-        let usage = measured.await.unwrap_or_else(|error| Err(HostError::Failed(error.to_string())))?;
-        Ok(usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
     }
 
     async fn exchange_with_member(
@@ -418,45 +275,6 @@ impl Host for LocalHost {
         self.drills.run(self, request).await
     }
 
-    async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
-        let stopped = || HostError::Unable("the instance is not running".into());
-        let assignment = self.state_source.assignment(self.node, instance).ok_or_else(stopped)?;
-        self.containers.sample_page(&assignment, page).await.ok_or_else(stopped)
-    }
-
-    async fn scan_layer(&self, instance: InstanceId) -> Result<LayerFiles, HostError> {
-        Ok(self.containers.scan_layer(instance).await)
-    }
-
-    async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
-        let stopped = || HostError::Unable("the instance is not running".into());
-        let assignment = self.state_source.assignment(self.node, instance).ok_or_else(stopped)?;
-        self.containers.run_uptests(&assignment, containers::OnFailure::Continue).await.ok_or_else(stopped)
-    }
-
-    async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
-        let Some(exec) = self.containers.begin_exec(request.instance) else {
-            return Err(HostError::Unable("the instance is not running: see `nodectl status`".into()));
-        };
-
-        let size = request.size.map_or((24, 80), |size| (size.rows, size.columns));
-        let some = |text: String| Some(text).filter(|text| !text.is_empty());
-        let spec = ExecSpec {
-            command: request.command,
-            env: request.env.into_iter().collect(),
-            user: some(request.user),
-            cwd: some(request.working_dir),
-            terminal: request.terminal.then_some(size),
-        };
-        let session = exec.container().exec(spec).await.map_err(|error| match error {
-            nodectl_runtime::Error::Command { exit_status, .. } => {
-                HostError::Command { text: error.to_string(), exit_status }
-            }
-            other => HostError::Invalid(crate::network::bridge::chain(other)),
-        })?;
-        Ok(super::exec::converse(session, exec, request.terminal))
-    }
-
     fn was_told_of_removal(&self, _: NodeId) -> bool {
         false
     }
@@ -471,15 +289,6 @@ impl Host for LocalHost {
 
     async fn image_blobs(&self, _: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
         Err(HostError::Unable("this host cannot back up images".into()))
-    }
-
-    async fn check_host_port(
-        &self,
-        _: NodeId,
-        address: std::net::SocketAddr,
-    ) -> Result<nodectl_proto::v1::HostPortReply, HostError> {
-        let reply = nodectl_controller::outside::check_host_port(address).await;
-        reply.map_err(|error| HostError::Unable(format!("could not list the node's own ports: {error}")))
     }
 }
 
@@ -502,71 +311,6 @@ pub fn shown(image: nodectl_images::Image) -> Image {
         exposed_ports: config.exposed_ports().clone().unwrap_or_default(),
         labels: config.labels().clone().unwrap_or_default().into_iter().collect(),
         config_json: image.config_json,
-    }
-}
-
-/// Sends the matching log lines. With `follow`, continues until the instance or the client is gone.
-async fn send_log(
-    data_dir: &std::path::Path,
-    instance: InstanceId,
-    query: &LogQuery,
-    earlier: Option<EarlierLines>,
-    sender: &mpsc::Sender<Result<LogItem, HostError>>,
-    is_gone: impl Fn() -> bool,
-) {
-    let mut reader = logs::reader::Reader::of_instance(data_dir, instance.0, query.earlier_attempts);
-    let wanted = logs::reader::Query {
-        tail: query.tail.and_then(|tail| usize::try_from(tail).ok()),
-        since: query.since_unix_nanos.map(|nanos| UNIX_EPOCH + Duration::from_nanos(nanos)),
-    };
-    let mut entries = reader.begin(wanted);
-    let oldest = entries.iter().min_by_key(|entry| entry.time).cloned().map(line);
-    if let Some((earlier, first)) = earlier.zip(oldest) {
-        Box::pin(earlier.send(query, &first, entries.len(), sender)).await;
-    }
-
-    let mut caught_up = false;
-    loop {
-        let quiet = entries.is_empty();
-        for entry in entries {
-            if sender.send(Ok(LogItem::Line(line(entry)))).await.is_err() {
-                return;
-            }
-        }
-
-        if !query.follow {
-            return;
-        }
-
-        if !caught_up {
-            caught_up = true;
-            if sender.send(Ok(LogItem::CaughtUp)).await.is_err() {
-                return;
-            }
-        }
-
-        if quiet && is_gone() {
-            return;
-        }
-        tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = sender.closed() => return,
-        }
-        entries = reader.read_on();
-    }
-}
-
-fn line(entry: logs::format::Entry) -> LogLine {
-    let since = entry.time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    LogLine {
-        at_unix_nanos: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX),
-        stream: match entry.stream {
-            logs::format::Stream::Stdout => 1,
-            logs::format::Stream::Stderr => 2,
-        },
-        line: Bytes::from(entry.text),
-        is_partial: entry.partial,
-        attempt: entry.attempt,
     }
 }
 

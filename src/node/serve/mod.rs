@@ -3,6 +3,7 @@
 mod cluster_host;
 mod exec;
 mod git;
+mod local_calls;
 pub(crate) mod local_host;
 mod own_leave;
 pub(crate) mod shared_socket;

@@ -15,6 +15,6 @@ impl v1::disks_server::Disks for Api {
         if node.status == NodeStatus::Down {
             return Err(Fault::Conflict(format!("node {} is down", node.name)).into());
         }
-        Ok(Response::new(self.host.measure_disk(Some(node.id)).await.map_err(Fault::from)?))
+        Ok(Response::new(self.host.node(Some(node.id)).measure_disk().await.map_err(Fault::from)?))
     }
 }

@@ -17,11 +17,8 @@ const TYPE: HeaderValue =
 impl Api {
     /// Returns the metrics of `node`; an empty name selects this node.
     pub(crate) async fn metrics_of(&self, node: &str) -> Result<String, Fault> {
-        if node.is_empty() {
-            return Ok(self.host.metrics(None).await?);
-        }
-        let node = nodes::find(&self.store.view().state, node)?.id;
-        Ok(self.host.metrics(Some(node)).await?)
+        let node = if node.is_empty() { None } else { Some(nodes::find(&self.store.view().state, node)?.id) };
+        Ok(self.host.node(node).metrics(nodectl_proto::v1::MachineMetricsRequest {}).await?.text)
     }
 
     async fn page(&self, request: &Parts) -> Response<Body> {

@@ -86,8 +86,9 @@ impl Api {
     async fn recent_visits(&self, state: &ClusterState, query: v1::NodeAccessLogRequest) -> Vec<Visit> {
         let mut calls = Vec::new();
         for node in state.nodes.values().filter(|node| node.status == NodeStatus::Up).take(NODES_MAX) {
-            calls
-                .push(tokio::time::timeout(READ_TIMEOUT, self.host.access_log(Some(node.id), query.clone())));
+            let node = self.host.node(Some(node.id));
+            let query = query.clone();
+            calls.push(tokio::time::timeout(READ_TIMEOUT, async move { node.access_log(query).await }));
         }
 
         let entries = join_all(calls).await.into_iter().flatten().flatten().flat_map(|reply| reply.entries);

@@ -108,10 +108,11 @@ impl Api {
         for node in state.nodes.values().filter(|node| !node.witness) {
             let is_up = node.status == NodeStatus::Up;
             let name = node.name.to_string();
-            let call = self.host.await_proxy(Some(node.id), request);
+            let node = self.host.node(Some(node.id));
             calls.push(async move {
+                let call = node.await_proxy(request);
                 let is_confirmed =
-                    is_up && matches!(tokio::time::timeout(CONFIRMATION_TIMEOUT, call).await, Ok(Ok(())));
+                    is_up && matches!(tokio::time::timeout(CONFIRMATION_TIMEOUT, call).await, Ok(Ok(_)));
                 (!is_confirmed).then_some(name)
             });
         }

@@ -86,7 +86,8 @@ pub(super) async fn request_for(
         action: Some(action),
         standby: standby.cloned(),
     };
-    let result = tokio::time::timeout(REQUEST_TIMEOUT, api.host.copy_volume(record.node, message)).await;
+    let node = api.host.node(Some(record.node));
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, node.copy_volume(message)).await;
 
     let describe = |problem: &str| {
         let state = api.store.view().state;

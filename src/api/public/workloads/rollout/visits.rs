@@ -47,7 +47,9 @@ impl Visits {
         };
         let mut calls = Vec::new();
         for node in state.nodes.values().filter(|node| node.status == NodeStatus::Up).take(NODES_MAX) {
-            calls.push(tokio::time::timeout(READ_TIMEOUT, api.host.access_log(Some(node.id), query.clone())));
+            let node = api.host.node(Some(node.id));
+            let query = query.clone();
+            calls.push(tokio::time::timeout(READ_TIMEOUT, async move { node.access_log(query).await }));
         }
 
         let replies = join_all(calls).await;

@@ -55,7 +55,7 @@ impl Api {
                 .unwrap_or(u64::MAX),
             is_postgres_primary: is_postgres_primary(state, first),
         };
-        self.host.export_live_volumes(first.node, request).await
+        self.host.node(Some(first.node)).export_live_volumes(request).await
     }
 
     /// Fails if the volume's node may have deleted the files during the read, or if an unused volume got a user.
