@@ -2,6 +2,8 @@
 //!
 //! The latest [`Findings`] stay in memory, for the alerts. Those of databases also go into the leader's history.
 
+mod pace;
+
 use crate::gauges::Meter;
 use crate::history::log_errors::LogErrors;
 use crate::history::{self, Subject};
@@ -14,13 +16,15 @@ use nodectl_model::database::activity::Activity;
 use nodectl_model::database::usage::Resource;
 use nodectl_model::database::{Database, Engine};
 use nodectl_model::ids::AppKey;
+use pace::{Pace, Reading};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const DATABASES_INTERVAL: Duration = Duration::from_secs(2);
-/// A sample starts a client in the member, so a database without a long transaction gets one only every so many rounds.
+/// A sample starts a client in the member, so a database without a long transaction gets one only every so many rounds,
+/// and only if its [`Pace`] shows a change.
 const QUIET_ROUNDS: u64 = 7;
 const CONCURRENT_DATABASES: usize = 16;
 const WORKERS_INTERVAL: Duration = Duration::from_secs(30);
@@ -37,6 +41,14 @@ pub(crate) struct Latest {
     pub databases: BTreeMap<AppKey, Activity>,
     /// The current errors of processes without a port.
     pub workers: BTreeMap<AppKey, Vec<LogErrors>>,
+}
+
+impl Latest {
+    /// Whether the database has a sample, and no shortage whose end an alert waits for.
+    fn is_settled(&self, key: &AppKey) -> bool {
+        let activity = self.databases.get(key);
+        activity.is_some_and(|activity| activity.memory.is_none_or(|memory| !memory.is_short(true)))
+    }
 }
 
 impl Findings {
@@ -65,20 +77,29 @@ async fn sample_databases(
     history: &history::Store,
     findings: &Findings,
 ) {
+    let mut paces = BTreeMap::<AppKey, Pace>::new();
     for round in 0_u64.. {
         clock::tick(DATABASES_INTERVAL).await;
         let state = store.view().state;
-        let is_due = round.is_multiple_of(QUIET_ROUNDS);
-        let mut databases: Vec<&Arc<Database>> = state.databases.values().collect();
-        databases.retain(|database| is_due || database.engine == Engine::Postgres);
+        let mut databases: Vec<(&Database, bool)> = Vec::new();
+        for database in state.databases.values() {
+            let is_due = round.is_multiple_of(QUIET_ROUNDS) && {
+                let reading = reading_of(history, &state, database, store.now().unix_ms);
+                let may_have_changed = paces.entry(database.key.clone()).or_default().is_due(reading);
+                may_have_changed || !findings.lock().is_settled(&database.key)
+            };
+            if is_due || database.engine == Engine::Postgres {
+                databases.push((&**database, is_due));
+            }
+        }
 
         for databases in databases.chunks(CONCURRENT_DATABASES) {
             let mut samples = Vec::new();
-            for database in databases {
-                samples.push(sample(meter, history, &state, database, is_due));
+            for (database, is_due) in databases {
+                samples.push(sample(meter, history, &state, database, *is_due));
             }
             let samples = join_all(samples).await;
-            for (database, activity) in databases.iter().zip(samples) {
+            for ((database, _), activity) in databases.iter().zip(samples) {
                 match activity {
                     Some(activity) => findings.lock().databases.insert(database.key.clone(), activity),
                     None => findings.lock().databases.remove(&database.key),
@@ -86,7 +107,21 @@ async fn sample_databases(
             }
         }
         findings.lock().databases.retain(|key, _| state.database(key).is_some());
+        paces.retain(|key, _| state.database(key).is_some());
     }
+}
+
+/// `None` if the primary is not ready, or if its node has not reported lately.
+fn reading_of(
+    history: &history::Store,
+    state: &ClusterState,
+    database: &Database,
+    at_ms: u64,
+) -> Option<Reading> {
+    let primary_slot = database.roles.primary.map(|primary| primary.slot);
+    let mut ready = state.instances_of(&database.key).filter(|instance| instance.is_ready());
+    let primary = ready.find(|instance| primary_slot.is_none_or(|slot| slot == instance.slot))?;
+    Some(Reading { at_ms, counters: history.latest_sample(primary.id)? })
 }
 
 /// `None` if the database does not answer.

@@ -182,6 +182,11 @@ impl Store {
         self.recorder().disk_bytes(instance)
     }
 
+    /// The counters that the instance's node has reported within the last few seconds.
+    pub(crate) fn latest_sample(&self, instance: InstanceId) -> Option<v1::InstanceSample> {
+        self.recorder().latest_sample(instance)
+    }
+
     /// `connections` is their number, if the database is running out of them.
     pub fn record_activity(&self, subject: Subject, activity: &Activity, connections: Option<u32>) {
         self.recorder().record_activity(subject, activity, connections);

@@ -122,7 +122,11 @@ impl Recorder {
 
     /// The disk space that the instance's node last reported for its layer and its volumes.
     pub fn disk_bytes(&self, instance: InstanceId) -> Option<u64> {
-        self.instances.get(&instance)?.recent_sample(self.unwritten.now_ms)?.disk_bytes
+        self.latest_sample(instance)?.disk_bytes
+    }
+
+    pub fn latest_sample(&self, instance: InstanceId) -> Option<v1::InstanceSample> {
+        self.instances.get(&instance)?.recent_sample(self.unwritten.now_ms)
     }
 
     pub fn record_gauge(&mut self, subject: Subject, value: u64) {
