@@ -80,6 +80,8 @@ pub enum Reason {
     AwaitsExec,
     /// A release fails, but a revert might not help. This begins its deployment's warning.
     Kept,
+    /// A deployment took over the running instances.
+    OnlyRoutes,
 }
 
 impl Reason {
@@ -108,6 +110,7 @@ impl Reason {
                 "it does not respond, and is not restarted while a command of `nodectl exec` runs"
             }
             Reason::Kept => "kept although",
+            Reason::OnlyRoutes => "only the routes changed, so nothing was restarted",
         }
     }
 }

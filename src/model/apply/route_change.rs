@@ -11,6 +11,7 @@ use crate::command::{Action, Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
 use crate::instance::{Desired, Instance};
+use crate::reason::Reason;
 use crate::state::ClusterState;
 use std::sync::Arc;
 
@@ -43,8 +44,7 @@ impl ClusterState {
                 ..Instance::clone(&instance)
             });
         }
-        let message = "only the routes changed, so nothing was restarted".to_owned();
-        self.end_deployment(fx, key, id, DeploymentStatus::Done, message);
+        self.end_deployment(fx, key, id, DeploymentStatus::Done, Reason::OnlyRoutes.to_string());
     }
 
     /// Replaces the routes of the release that the deploy command is based on.

@@ -101,6 +101,9 @@ pub fn finish(
 
     let word = out.paint.paint(Tone::Good, "done");
     out.line(format!("{word}{}: v{} serves", took_text(&deployment), deployment.release))?;
+    if Reason::OnlyRoutes.is_in(&deployment.message) {
+        out.note(Reason::OnlyRoutes.to_string());
+    }
     if let Some((_, shortfall)) = deployment.message.split_once(SHORTFALL_SEPARATOR) {
         crate::confirm::warn(&[shortfall.to_owned()]);
     }

@@ -169,6 +169,10 @@ impl PrintedProgress {
     /// Returns the lines that have not been printed yet.
     fn new_lines(&mut self, progress: &DeploymentProgress) -> Vec<String> {
         let deployment = progress.deployment.clone().unwrap_or_default();
+        if nodectl_model::reason::Reason::OnlyRoutes.is_in(&deployment.message) {
+            return Vec::new();
+        }
+
         let mut lines = Vec::new();
         let stage = stage_text(&deployment).filter(|_| !progress.over);
         if stage.is_some() && stage != self.stage {
@@ -322,6 +326,16 @@ mod tests {
             observed: Some(seen),
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn change_of_routes_reports_no_instance_as_started() {
+        let mut adopted = progress(Stage::Rollout, vec![instance(2, "web", Phase::Running, true, None)]);
+        assert_eq!(PrintedProgress::default().new_lines(&adopted), ["  web.1 is ready on node-2 (zone-b)"]);
+
+        adopted.deployment.as_mut().unwrap().message =
+            "only the routes changed, so nothing was restarted".into();
+        assert!(PrintedProgress::default().new_lines(&adopted).is_empty());
     }
 
     #[test]
