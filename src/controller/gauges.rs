@@ -37,7 +37,7 @@ const VOLUME_TIMEOUT: Duration = Duration::from_secs(120);
 pub trait Meter: VolumeMeter {
     /// The usage of the primary; `None` if it does not answer within a few seconds.
     async fn measure_database(&self, state: &ClusterState, database: &Database) -> Option<Usage>;
-    /// `None` if the database does not answer within a few seconds.
+    /// `None` if the database does not answer within a few seconds. It also lowers a Valkey's limit that is too high.
     async fn sample_activity(&self, state: &ClusterState, database: &Database) -> Option<Activity>;
     /// The current errors of each app's workers. It leaves out an app whose log could not be searched.
     async fn find_worker_errors(&self, state: &ClusterState, apps: &[&App]) -> Vec<(AppKey, Vec<LogErrors>)>;

@@ -78,6 +78,8 @@ pub struct Statement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
     pub used_bytes: u64,
+    /// The highest use since the server started.
+    pub peak_bytes: u64,
     /// Zero if there is none.
     pub limit_bytes: u64,
     /// At the limit, it drops keys instead of refusing writes.
@@ -126,10 +128,20 @@ fn session_query(filter: &str, pid: u32) -> String {
     )
 }
 
-/// Prints the input of [`Memory::parse`]. The password stays in the container.
+/// Prints the input of [`Memory::parse`].
 pub fn memory_command() -> Vec<String> {
+    valkey_command("INFO memory")
+}
+
+/// Sets Valkey's limit until it restarts, and prints `OK`.
+pub fn set_limit_command(limit_bytes: u64) -> Vec<String> {
+    valkey_command(&format!("CONFIG SET maxmemory {limit_bytes}"))
+}
+
+/// The password stays in the container.
+fn valkey_command(arguments: &str) -> Vec<String> {
     let script =
-        format!("export REDISCLI_AUTH=$(cat {SECRETS_DIR}/{APP_PASSWORD_FILE}); exec valkey-cli INFO memory");
+        format!("export REDISCLI_AUTH=$(cat {SECRETS_DIR}/{APP_PASSWORD_FILE}); exec valkey-cli {arguments}");
     vec!["sh".to_owned(), "-c".to_owned(), script]
 }
 
@@ -242,6 +254,7 @@ impl Memory {
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         Some(Self {
             used_bytes: field("used_memory")?.parse().ok()?,
+            peak_bytes: field("used_memory_peak")?.parse().ok()?,
             limit_bytes: field("maxmemory")?.parse().ok()?,
             evicts: field("maxmemory_policy")?.starts_with("allkeys"),
         })
@@ -326,7 +339,8 @@ mod tests {
             (9900, "allkeys-lru", (false, false)),
         ] {
             let info = format!(
-                "used_memory:{used}\r\nmaxmemory_human:9K\r\nmaxmemory:10000\r\nmaxmemory_policy:{policy}\r\n"
+                "used_memory:{used}\r\nused_memory_peak:9950\r\nmaxmemory_human:9K\r\nmaxmemory:10000\r\n\
+                 maxmemory_policy:{policy}\r\n"
             );
             let memory = Memory::parse(&info).unwrap();
             assert_eq!((memory.is_short(false), memory.is_full()), expected);

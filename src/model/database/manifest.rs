@@ -190,12 +190,11 @@ fn postgres_process(database: &Database, common: ProcessSpec, previous: Option<&
 
 /// Every write is synced before its reply, and a full database refuses writes instead of dropping keys.
 fn valkey_process(database: &Database, common: ProcessSpec, previous: Option<&ProcessSpec>) -> ProcessSpec {
-    let words = previous.iter().flat_map(|process| process.command.iter().flatten());
-    let previous_limit = words.skip_while(|word| *word != "--maxmemory").nth(1);
+    let previous_limit = previous.and_then(super::valkey_limit::initial_limit);
     let command = format!(
         "valkey-server {SECRETS_DIR}/{VALKEY_CONFIG_FILE} --dir {VALKEY_DATA_DIR} --appendonly yes \
          --appendfsync always --maxmemory {} --maxmemory-policy noeviction",
-        settings::valkey_data_bytes(common.memory_bytes, previous_limit.and_then(|limit| limit.parse().ok()))
+        settings::valkey_data_bytes(common.memory_bytes, previous_limit)
     );
     let mut command: Vec<String> = command.split(' ').map(str::to_owned).collect();
     // The log has all the data, so periodic snapshots would only cost memory and disk.

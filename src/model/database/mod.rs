@@ -28,6 +28,7 @@ mod statement;
 mod swap;
 pub mod usage;
 pub mod users;
+pub mod valkey_limit;
 
 pub use attach::DatabaseUse;
 pub use change::Change;

@@ -51,6 +51,11 @@ pub(super) fn valkey_data_bytes(memory_bytes: u64, previous: Option<u64>) -> u64
     previous.filter(|limit| *limit <= memory_bytes / 5 * 3).map_or(default, |limit| limit.max(default))
 }
 
+/// The memory, in whole megabytes, whose default limit is at least `data_bytes`.
+pub(super) fn valkey_memory_bytes(data_bytes: u64) -> u64 {
+    (data_bytes.div_ceil(2) * 5 + VALKEY_BASE_BYTES).next_multiple_of(1_000_000)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@ use nodectl_controller::history::activity::slowest_statements;
 use nodectl_controller::history::{HOUR_MS, Query, Subject};
 use nodectl_model::ClusterState;
 use nodectl_model::database::activity::{self, Activity, Blocker, Memory, Statement};
+use nodectl_model::database::valkey_limit::ExcessiveLimit;
 use nodectl_model::database::{Database, Engine};
 use nodectl_proto::v1;
 use std::net::IpAddr;
@@ -16,6 +17,8 @@ use tokio::time::timeout;
 
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);
 const END_TIMEOUT: Duration = Duration::from_secs(10);
+/// Valkey's peak starts again at each restart. This long, it has seen a queue's nightly and weekly load.
+const PEAK_KNOWN_AFTER: Duration = Duration::from_hours(8 * 24);
 
 impl Api {
     /// Does not authorize.
@@ -26,6 +29,33 @@ impl Api {
     ) -> Result<Activity, Fault> {
         let sampled = timeout(SAMPLE_TIMEOUT, Box::pin(self.sample_database(state, database))).await;
         sampled.unwrap_or_else(|_| Err(no_answer(database)))
+    }
+
+    /// Lowers the limit of a running Valkey, if [`ExcessiveLimit`] says so.
+    pub(crate) async fn lower_valkey_limit(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        memory: Memory,
+    ) -> Result<(), Fault> {
+        let member = state.instances_of(&database.key).find(|instance| instance.is_ready());
+        let member = member.ok_or_else(|| no_answer(database))?;
+        if member.observed.started_at.is_none_or(|at| self.store.now().since(at) < PEAK_KNOWN_AFTER) {
+            return Ok(());
+        }
+        let release = state.release(&database.key, member.release);
+        let limit = release.and_then(|release| release.spec.processes.values().find_map(ExcessiveLimit::of));
+        let Some(limit_bytes) = limit.and_then(|limit| limit.lowered(memory)) else { return Ok(()) };
+
+        let session = Session::on_member(self, member.clone());
+        let command = session.output(activity::set_limit_command(limit_bytes), String::new());
+        let reply = timeout(SAMPLE_TIMEOUT, command).await.unwrap_or_else(|_| Err(no_answer(database)))?;
+        if reply != "OK" {
+            return Err(Fault::Conflict(format!("database {} refused a lower limit", database.key)));
+        }
+
+        tracing::info!(database = %database.key, limit_bytes, "lowered Valkey's maxmemory");
+        Ok(())
     }
 
     pub(super) async fn show_database_activity(

@@ -29,11 +29,18 @@ impl Meter for Api {
 
     async fn sample_activity(&self, state: &ClusterState, database: &Database) -> Option<Activity> {
         let sampled = self.database_activity(state, database).await;
-        sampled
+        let activity = sampled
             .inspect_err(
                 |error| tracing::debug!(database = %database.key, %error, "could not sample a database"),
             )
-            .ok()
+            .ok()?;
+
+        if let Some(memory) = activity.memory
+            && let Err(error) = Box::pin(self.lower_valkey_limit(state, database, memory)).await
+        {
+            tracing::warn!(database = %database.key, %error, "could not lower Valkey's maxmemory");
+        }
+        Some(activity)
     }
 
     async fn find_worker_errors(&self, state: &ClusterState, apps: &[&App]) -> Vec<(AppKey, Vec<LogErrors>)> {

@@ -4,7 +4,9 @@ use super::{DATABASE_LOCKED, DATABASE_MEMORY, Inputs, Observation, spec_of};
 use crate::alert::records::Alert;
 use nodectl_model::app::alert::{ERROR_RATIO, WORKER_ERRORS};
 use nodectl_model::database::activity::Activity;
+use nodectl_model::database::valkey_limit::ExcessiveLimit;
 use nodectl_model::ids::AppKey;
+use nodectl_model::resources::Bytes;
 use std::time::Duration;
 
 /// An ordinary migration holds its lock for less.
@@ -50,8 +52,21 @@ fn locked(key: &AppKey, activity: &Activity) -> Option<Observation> {
 
 fn memory(inputs: &Inputs<'_>, key: &AppKey, activity: &Activity) -> Option<Observation> {
     let is_known = firing(inputs, DATABASE_MEMORY, key).is_some();
-    let memory = activity.memory.filter(|memory| memory.is_short(is_known))?;
+    let memory = activity.memory?;
     let summary = format!("database {key} is running out of memory");
+
+    let releases = inputs.state.current_releases(inputs.state.app(key)?);
+    let limit = releases.flat_map(|release| release.spec.processes.values()).find_map(ExcessiveLimit::of);
+    if let Some(needed_bytes) = limit.and_then(|limit| limit.needed_memory_bytes(memory)) {
+        let details = format!("it needs {}, or may be killed while it rewrites its log", Bytes(needed_bytes));
+        return Some(
+            alert(DATABASE_MEMORY, key, &summary).critical(memory.is_full()).with_details(&details).into(),
+        );
+    }
+
+    if !memory.is_short(is_known) {
+        return None;
+    }
     let details =
         if memory.is_full() { "it is full, and refuses writes" } else { "at its limit, it refuses writes" };
     Some(alert(DATABASE_MEMORY, key, &summary).critical(memory.is_full()).with_details(details).into())
