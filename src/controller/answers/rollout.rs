@@ -1,18 +1,17 @@
 //! Decides about a new instance that listens, but does not serve the page of its baseline. Pure.
 
 use super::volumes;
-use crate::history::reliance::named_apps;
 use nodectl_model::ClusterState;
 use nodectl_model::app::front_page::{PageOutcome, UNAVAILABLE, advice, migration_advice};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::app::{AppSpec, Deployment, DeploymentStatus, Stage};
 use nodectl_model::command::ChangeKind;
-use nodectl_model::ids::{AppKey, DeploymentId, InstanceId};
+use nodectl_model::ids::{DeploymentId, InstanceId};
 use nodectl_model::instance::{Desired, Instance};
 use nodectl_model::reason::{Reason, awaits_page};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::{on_node, quote_log};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,14 +152,9 @@ pub(super) fn decide(
         });
     }
 
-    let other_cause = match old {
-        Some(outcome) if outcome.serves() => None,
-        // Silence may only be load, and so does not explain errors.
-        Some(outcome) if outcome.is_error() || !stalled.has_failed => {
-            Some(format!("v{previous} now fails too ({})", page.describe(outcome)))
-        }
-        _ => failed_dependency(state, deployment).map(|key| format!("{key} is down")),
-    };
+    // Silence may only be load, and so does not explain errors.
+    let old_failure = old.filter(|outcome| outcome.is_error() || !(outcome.serves() || stalled.has_failed));
+    let other_cause = old_failure.map(|it| format!("v{previous} now fails too ({})", page.describe(it)));
     if let Some(cause) = written.map(volumes::describe).or(other_cause) {
         return super::keep(deployment, &fault, &cause, Some(process));
     }
@@ -178,26 +172,4 @@ pub(super) fn decide(
     );
     let has_failed = stalled.has_failed && Reason::PageFails.is_in(&instance.observed.message);
     has_failed.then_some(ChangeKind::EndDeployment { app, deployment: deployment.id, status, message })
-}
-
-/// An app, database or outside service that is down, and that both releases use.
-fn failed_dependency(state: &ClusterState, deployment: &Deployment) -> Option<AppKey> {
-    let app = state.app(&deployment.app)?;
-    let used_by = |release| Some(named_apps(state, app, &state.release(&app.key, release)?.spec));
-    let earlier = used_by(deployment.previous?)?;
-    used_by(deployment.release)?
-        .into_iter()
-        .find(|key| *key != app.key && earlier.contains(key) && is_down(state, key))
-}
-
-fn is_down(state: &ClusterState, key: &AppKey) -> bool {
-    let Some(app) = state.app(key) else {
-        return state.is_declared_service(key)
-            && state.outside_status(key).servers.iter().all(|server| server.error.is_some());
-    };
-    let wanted =
-        || state.instances_of(key).filter(|it| it.desired == Desired::Run && !it.observed.has_completed());
-    let serving: BTreeSet<_> =
-        wanted().filter(|it| state.counts_as_ready(it)).map(|it| &it.process).collect();
-    app.stopped || wanted().any(|it| Some(it.release) == app.serving && !serving.contains(&it.process))
 }

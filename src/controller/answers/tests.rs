@@ -15,9 +15,8 @@ fn web() -> ProcessName {
 }
 
 fn spec(version: u32, rest: &str) -> AppSpec {
-    let text = format!(
-        "app = 'shop'\nimage = 'x'\n[process.web]\ncommand = ['/v{version}', 'db.internal']\nport = 80\n{rest}"
-    );
+    let text =
+        format!("app = 'shop'\nimage = 'x'\n[process.web]\ncommand = ['/v{version}']\nport = 80\n{rest}");
     nodectl_model::manifest::parse("f", &text).unwrap().resolve(&Default::default()).unwrap().spec
 }
 
@@ -29,7 +28,7 @@ fn settle(world: &mut World) {
     }
 }
 
-/// The app `shop` uses `db`, and its v2 is being deployed with a baseline.
+/// The v2 of the app `shop` is being deployed with a baseline.
 fn deploying(rest: &str) -> World {
     deploying_spec(rest, spec(2, rest))
 }
@@ -37,7 +36,6 @@ fn deploying(rest: &str) -> World {
 fn deploying_spec(rest: &str, new: AppSpec) -> World {
     let mut world = World::new();
     world.add_node("node-1", "a", Resources { cpu_milli: 8000, memory_bytes: 1 << 34, disk_bytes: 1 << 40 });
-    world.deploy("db", spec(1, ""), false).into_result().unwrap();
     world.deploy("shop", spec(1, rest), false).into_result().unwrap();
     settle(&mut world);
 

@@ -229,7 +229,7 @@ fn callees(state: &ClusterState, app: &App) -> BTreeMap<AppKey, RangeInclusive<u
 }
 
 /// The apps that a spec declares, whose credentials it has, or whose host is in a variable or a command.
-pub(crate) fn named_apps(state: &ClusterState, app: &App, spec: &AppSpec) -> Vec<AppKey> {
+fn named_apps(state: &ClusterState, app: &App, spec: &AppSpec) -> Vec<AppKey> {
     let tenant = &app.key.tenant;
     let network = &spec.network;
     let mut keys: Vec<AppKey> = network.depends_on.iter().map(|dependency| dependency.key(tenant)).collect();
