@@ -37,7 +37,7 @@ pub mod membership;
 pub mod nodes;
 pub mod operations;
 pub mod outside;
-mod ports;
+pub mod ports;
 mod rebalance;
 pub mod replicas;
 mod rewind;

@@ -1,9 +1,9 @@
 //! Decides when a new app that declares no port takes the one on which it listens. Pure.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::Check;
+use nodectl_model::app::{Check, Release};
 use nodectl_model::command::{Change, ChangeKind, Expect};
-use nodectl_model::ids::InstanceId;
+use nodectl_model::ids::{AppKey, InstanceId};
 use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_model::reason::listening_ports;
 use nodectl_model::time::Timestamp;
@@ -32,19 +32,10 @@ impl Sightings {
         let deploying = state.apps.values().filter(|app| app.deployment.is_some());
         deploying
             .filter_map(|app| {
-                let release = state.release_with_assumed_port(&app.key)?;
-                let (instance, port) = state
-                    .instances_of(&app.key)
-                    .filter(|it| it.release == release.number)
-                    .find_map(|it| Some((it, only_port(it)?)))?;
-                let health = &release.spec.processes.get(&instance.process)?.health;
-                if health.target.port.is_some() || matches!(health.check, Check::Command { .. }) {
-                    return None;
-                }
-
+                let Candidate { release, instance, port, grace } = candidate(state, &app.key)?;
                 let since = earlier.get(&(instance.id, port)).copied().unwrap_or(now);
                 self.0.insert((instance.id, port), since);
-                let is_late = now.since(instance.observed.started_at?) + GRACE_MARGIN >= health.grace;
+                let is_late = now.since(instance.observed.started_at?) + GRACE_MARGIN >= grace;
                 let has_waited = WEB_PORTS.contains(&port) && now.since(since) >= WEB_WAIT;
                 if !has_waited && !is_late {
                     return None;
@@ -65,6 +56,32 @@ impl Sightings {
             })
             .collect()
     }
+}
+
+/// Whether the app gets the port on which it listens now, unless it opens another one.
+pub fn is_finding_port(state: &ClusterState, app: &AppKey) -> bool {
+    candidate(state, app).is_some()
+}
+
+/// A port that a new app could take.
+struct Candidate<'a> {
+    release: &'a Release,
+    instance: &'a Instance,
+    port: u16,
+    /// The time that the instance has to pass its check.
+    grace: Duration,
+}
+
+fn candidate<'a>(state: &'a ClusterState, app: &'a AppKey) -> Option<Candidate<'a>> {
+    let release = state.release_with_assumed_port(app)?;
+    let (instance, port) = state
+        .instances_of(app)
+        .filter(|it| it.release == release.number)
+        .find_map(|it| Some((it, only_port(it)?)))?;
+
+    let health = &release.spec.processes.get(&instance.process)?.health;
+    let checks_own_port = health.target.port.is_none() && !matches!(health.check, Check::Command { .. });
+    checks_own_port.then_some(Candidate { release, instance, port, grace: health.grace })
 }
 
 /// The one port that a starting instance of `web` has opened instead of its own.

@@ -65,6 +65,7 @@ fn progress(
         over,
         index: 42,
         watch_interrupted_by: None,
+        is_finding_port: false,
         command_output: Vec::new(),
         file_conflicts: Vec::new(),
         restore_point_warning: String::new(),

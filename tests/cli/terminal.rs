@@ -142,6 +142,7 @@ fn rollout_progress_is_drawn_live_on_a_tty() {
             over: status != DeploymentStatus::Running,
             index: 42,
             watch_interrupted_by: None,
+            is_finding_port: false,
             command_output: Vec::new(),
             file_conflicts: Vec::new(),
             restore_point_warning: String::new(),

@@ -69,7 +69,9 @@ fn a_new_app_without_a_declared_port_takes_the_one_on_which_it_listens() {
         };
 
         let fixed = "process.web.command = ['httpd', '-f', '-p', '3000']";
-        assert_contains(&deploy("fixed", fixed), "web ignores $PORT and listens on port 3000");
+        let output = deploy("fixed", fixed);
+        assert_contains(&output, "web ignores $PORT and listens on port 3000");
+        assert!(!output.contains("set port"), "{output}");
         assert_eq!(host.ok("exec fixed 'echo $PORT'"), "3000\n");
         assert_contains(&deploy("fixed", fixed), "no changes");
         deploy("fixed", &format!("{fixed}\nenv.COLOUR = 'red'"));

@@ -3,7 +3,7 @@
 use crate::output::{Out, Tone, plain, say, shows_progress, states};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use nodectl_proto::v1::exit::Exit;
-use nodectl_proto::v1::{Deployment, DeploymentProgress, Instance, Phase, Stage};
+use nodectl_proto::v1::{Deployment, DeploymentProgress, Desired, Instance, Phase, Stage};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -102,7 +102,7 @@ impl TerminalProgress {
         let deployment = progress.deployment.clone().unwrap_or_default();
         let waiting_for = if progress.waiting_for.is_empty() { "rolling out" } else { &progress.waiting_for };
         let mut own = progress.instances.iter().filter(|instance| instance.release == deployment.release);
-        let port_warning = own.find_map(wrong_port);
+        let port_warning = own.find_map(|instance| wrong_port(progress, instance));
         let waiting_for = &crate::advice::qualify(port_warning.as_deref().unwrap_or(waiting_for));
         self.head.set_message(match Stage::try_from(deployment.stage) {
             Ok(Stage::Preparing | Stage::Trial) => {
@@ -187,7 +187,7 @@ impl PrintedProgress {
         }
 
         for instance in progress.instances.iter().filter(|instance| instance.release == deployment.release) {
-            let Some(outcome) = outcome_line(instance, &place(progress, instance)) else { continue };
+            let Some(outcome) = outcome_line(progress, instance) else { continue };
             if self.instances.get(&instance.id) != Some(&outcome) {
                 lines.push(plain(&outcome));
                 self.instances.insert(instance.id, outcome);
@@ -199,7 +199,8 @@ impl PrintedProgress {
 }
 
 /// Returns a log line for an instance's outcome; `None` for intermediate states.
-fn outcome_line(instance: &Instance, place: &str) -> Option<String> {
+fn outcome_line(progress: &DeploymentProgress, instance: &Instance) -> Option<String> {
+    let place = place(progress, instance);
     let seen = instance.observed.as_ref()?;
     let name = match instance.process.as_str() {
         RELEASE => "the release command".to_owned(),
@@ -224,16 +225,24 @@ fn outcome_line(instance: &Instance, place: &str) -> Option<String> {
             let advice = advice.map(|advice| format!("; {advice}")).unwrap_or_default();
             Some(format!("  {name} on {place}: {}{advice}", seen.message))
         }
-        _ => wrong_port(instance).map(|warning| format!("  {warning}")),
+        _ => wrong_port(progress, instance).map(|warning| format!("  {warning}")),
     }
 }
 
 /// Explains a starting instance that listens on another port. The rollout still waits for it, because many apps
 /// open a port for metrics or debugging long before their main one.
-fn wrong_port(instance: &Instance) -> Option<String> {
+fn wrong_port(progress: &DeploymentProgress, instance: &Instance) -> Option<String> {
+    // The instance that probed an assumed port is replaced once the app has the real one.
+    if instance.desired() == Desired::Stop {
+        return None;
+    }
+
     // An instance is `Running` only after its first passed health check.
     let seen = instance.observed.as_ref().filter(|seen| seen.phase() == Phase::Starting)?;
-    let fix = nodectl_model::reason::port_advice(&seen.message, &instance.process)?;
+    let mut fix = nodectl_model::reason::port_advice(&seen.message, &instance.process)?;
+    if progress.is_finding_port && instance.process == "web" {
+        fix = "it gets that port".to_owned();
+    }
     Some(format!(
         "{}: {}; unless it is still starting, {fix}",
         states::instance_label(instance),
@@ -384,6 +393,14 @@ mod tests {
         let text = printed.new_lines(&starting).join("\n");
         assert!(text.contains("unless it is still starting, set port = 3000 in [process.web]"), "{text}");
         assert!(printed.new_lines(&starting).is_empty());
+
+        let mut replaced = starting.clone();
+        replaced.instances[0].desired = Desired::Stop as i32;
+        assert!(!PrintedProgress::default().new_lines(&replaced).join("\n").contains("set port"));
+
+        let finding = DeploymentProgress { is_finding_port: true, ..starting };
+        let text = PrintedProgress::default().new_lines(&finding).join("\n");
+        assert!(text.ends_with("port 3000; unless it is still starting, it gets that port"), "{text}");
     }
 
     #[test]

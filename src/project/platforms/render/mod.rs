@@ -278,10 +278,15 @@ fn listen(app: &mut App, resource: &Resource<'_>, start: &build::Start) {
     if let Some(port) = start.fixed_port.or(variable).or(start.default_port) {
         app.set("process.web.port", port, node);
     }
+
+    let names_port = start.command.as_ref().is_some_and(|command| command.contains("PORT"));
     if let Some(port) = start.fixed_port.filter(|fixed| variable.is_some_and(|port| port != *fixed)) {
         node.get("envVars")
             .remark(Outcome::Changed(format!("PORT is {port}, the port in the start command")));
-    } else if start.fixed_port.is_none() && variable.is_none() {
+    } else if start.fixed_port.or(variable).is_none()
+        && start.default_port == Some(DEFAULT_PORT)
+        && !names_port
+    {
         node.get("type").change("the app must listen on $PORT; if it has a fixed port, set that as `port`");
     }
 

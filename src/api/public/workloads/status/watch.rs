@@ -239,6 +239,7 @@ impl Progress {
             command_output: Vec::new(),
             file_conflicts: Vec::new(),
             restore_point_warning: warning.unwrap_or_default(),
+            is_finding_port: nodectl_controller::ports::is_finding_port(state, &self.key),
             watch_interrupted_by: state.watch_interrupted_by(deployment).map(|release| release.0),
         })
     }
