@@ -53,12 +53,9 @@ impl<C: Containers, G: Gate> Stop<'_, C, G> {
         }
 
         let was_killed = !policy.grace.is_zero() && signalled_at.elapsed() >= policy.grace;
-        let kill = was_killed.then(|| {
-            format!(
-                "{KILLED_AFTER_GRACE} {} after the stop signal; handle that signal, set init = true, or raise stop.grace",
-                Span(policy.grace)
-            )
-        });
+        let is_of_project =
+            self.assignment.as_ref().is_some_and(|it| it.release.spec.project_name().is_some());
+        let kill = was_killed.then(|| kill_message(policy.grace, is_of_project));
         failure.into_iter().chain(kill).reduce(|failure, kill| format!("{failure}; {kill}"))
     }
 
@@ -143,5 +140,24 @@ impl<C: Containers, G: Gate> Stop<'_, C, G> {
 
     fn time_left(&self) -> Duration {
         self.drain_deadline.saturating_duration_since(Instant::now())
+    }
+}
+
+/// Names the keys of the file that the app comes from.
+fn kill_message(grace: Duration, is_of_project: bool) -> String {
+    let settings = match is_of_project {
+        true => "set `init: true`, or raise stop_grace_period in the Compose file",
+        false => "set init = true, or raise stop.grace",
+    };
+    format!("{KILLED_AFTER_GRACE} {} after the stop signal; handle that signal, {settings}", Span(grace))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_kill_names_the_keys_of_the_apps_own_file() {
+        let message = |is_of_project| super::kill_message(std::time::Duration::from_secs(10), is_of_project);
+        assert!(message(false).ends_with("set init = true, or raise stop.grace"));
+        assert!(message(true).ends_with("raise stop_grace_period in the Compose file"));
     }
 }
