@@ -9,6 +9,7 @@ use reqwest::Url;
 use serde_json::{Value, json};
 use std::time::Duration;
 
+const DISCORD_HOSTS: [&str; 4] = ["discord.com", "discordapp.com", "canary.discord.com", "ptb.discord.com"];
 /// Discord's message flag that turns off the previews of links.
 const SUPPRESS_EMBEDS: u32 = 1 << 2;
 const NTFY_TOPIC_BYTES_MAX: usize = 64;
@@ -152,6 +153,12 @@ fn cut(text: String, bytes_max: usize) -> String {
 /// Without `wait`, Discord reports success for a message that it then fails to store.
 fn discord_target(given: &Url) -> Option<Target> {
     let mut url = given.clone();
+    // A URL without a version gets an old API, whose waits are not in seconds. A relay may know no versions.
+    let is_own = given.host_str().is_some_and(|host| DISCORD_HOSTS.contains(&host));
+    if let Some(webhook) = given.path().strip_prefix("/api/webhooks/").filter(|_| is_own) {
+        url.set_path(&format!("/api/v10/webhooks/{webhook}"));
+    }
+
     let others = given.query_pairs().filter(|(name, _)| name != "wait");
     url.query_pairs_mut().clear().extend_pairs(others).append_pair("wait", "true");
     Some(Target { url, fields: Vec::new() })
@@ -290,6 +297,18 @@ mod tests {
         assert!(content.starts_with("```\n[FIRING]") && content.ends_with("…\n```"), "{content}");
         assert_eq!(content.matches("``").count(), 2);
         assert!(content.chars().count() <= 2000);
+    }
+
+    #[test]
+    fn only_discords_own_url_gets_a_version() {
+        for (given, expected) in [
+            ("discord.com/api/webhooks/1/a", "discord.com/api/v10/webhooks/1/a"),
+            ("discord.com/api/v9/webhooks/1/a", "discord.com/api/v9/webhooks/1/a"),
+            ("relay.test/api/webhooks/1/a", "relay.test/api/webhooks/1/a"),
+        ] {
+            let (url, _) = request(Kind::Discord, &format!("https://{given}"), "").unwrap();
+            assert_eq!(url, format!("https://{expected}?wait=true"));
+        }
     }
 
     #[test]

@@ -45,6 +45,8 @@ pub(super) struct Outcome {
     pub error: Option<String>,
     /// The pause that the receiver asked for, or that its service needs between messages.
     pub retry_after: Duration,
+    /// The service has deleted the receiver's URL, and forbids further requests to it.
+    pub is_gone: bool,
 }
 
 #[derive(Default)]
@@ -128,7 +130,10 @@ impl Outbox {
         }
 
         let beat_ms = (receiver.kind == Kind::Heartbeat).then_some(receiver.interval_ms);
-        if outcome.error.is_some() {
+        if outcome.is_gone {
+            // A replaced receiver gets a new channel.
+            channel.not_before = now.saturating_add(Duration::MAX);
+        } else if outcome.error.is_some() {
             let backoff_ms = RETRY.delay_ms(channel.failures).min(beat_ms.unwrap_or(u64::MAX));
             let retry_at = Timestamp::from_unix_ms(now.unix_ms + backoff_ms - random % (backoff_ms / 4 + 1));
             channel.not_before = retry_at.max(now.saturating_add(outcome.retry_after.min(RETRY_AFTER_MAX)));

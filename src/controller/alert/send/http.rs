@@ -13,6 +13,8 @@ use std::time::Duration;
 const EXPLANATION_BYTES_MAX: usize = 64 << 10;
 /// A Teams connector reports a refusal with the status 200, and this text before the real status.
 const TEAMS_ERROR: &str = "Microsoft Teams endpoint returned HTTP error ";
+/// Discord's error code for a deleted webhook. It bans clients that keep calling one.
+const UNKNOWN_WEBHOOK: u64 = 10015;
 
 pub(super) fn client(receiver: &Receiver, endpoint: &Endpoint) -> Result<reqwest::Client, String> {
     // Fails only if a provider is installed already.
@@ -83,7 +85,11 @@ async fn interpret(kind: Kind, mut response: Response) -> Result<Duration, Failu
         return Ok(Duration::ZERO);
     }
 
-    let requested = outbound::retry_after(response.headers()).or_else(|| retry_after_in(&body));
+    let is_unversioned = kind == Kind::Discord && !response.url().path().contains("/api/v");
+    let requested = milliseconds_in(&body)
+        .filter(|_| is_unversioned)
+        .or_else(|| outbound::retry_after(response.headers()))
+        .or_else(|| retry_after_in(&body));
     Err(refusal(kind, status, requested.max(until_reset), &body))
 }
 
@@ -101,6 +107,12 @@ fn retry_after_in(body: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok()
 }
 
+/// The wait of Discord's API without a version, which is a whole number. A small one may be a relay's seconds.
+fn milliseconds_in(body: &str) -> Option<Duration> {
+    let json: Value = serde_json::from_str(body).ok()?;
+    json["retry_after"].as_u64().filter(|wait| *wait > 60).map(Duration::from_millis)
+}
+
 fn refusal(kind: Kind, status: StatusCode, retry_after: Option<Duration>, body: &str) -> Failure {
     let mut reason = format!("the server answered {status}");
     if let Some(delay) = retry_after {
@@ -111,6 +123,13 @@ fn refusal(kind: Kind, status: StatusCode, retry_after: Option<Duration>, body: 
         reason += &format!(": {explanation}");
     }
 
+    // The 404 of a relay in front of Discord may pass.
+    let has_code = serde_json::from_str::<Value>(body).is_ok_and(|json| json["code"] == UNKNOWN_WEBHOOK);
+    let is_gone = kind == Kind::Discord && status == StatusCode::NOT_FOUND && has_code;
+    if is_gone {
+        reason += "; the webhook was deleted, so nothing is sent until you replace this receiver";
+    }
+
     // Chat services report their size limits as invalid input.
     let is_invalid = matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY);
     let is_too_large = status == StatusCode::PAYLOAD_TOO_LARGE || (kind == Kind::Slack && is_invalid);
@@ -118,6 +137,7 @@ fn refusal(kind: Kind, status: StatusCode, retry_after: Option<Duration>, body: 
         reason,
         may_be_too_large: is_too_large && retry_after.is_none(),
         retry_after: retry_after.unwrap_or(Duration::ZERO),
+        is_gone,
     }
 }
 
@@ -159,6 +179,11 @@ mod tests {
         assert_eq!(telegram.retry_after.as_millis(), 7000);
         let discord = refused(Kind::Discord, 429, server, r#"{"retry_after":1.5}"#).await;
         assert_eq!(discord.retry_after.as_millis(), 1500);
+        let unversioned =
+            refused(Kind::Discord, 429, ("retry-after", "1500"), r#"{"retry_after":1500}"#).await;
+        assert_eq!(unversioned.retry_after.as_millis(), 1500);
+        let relay = refused(Kind::Discord, 429, server, r#"{"retry_after":2}"#).await;
+        assert_eq!(relay.retry_after.as_millis(), 2000);
         let teams =
             refused(Kind::Teams, 200, server, "Microsoft Teams endpoint returned HTTP error 429 with").await;
         assert!(teams.reason.starts_with("the server answered 429"), "{}", teams.reason);
@@ -166,6 +191,15 @@ mod tests {
         let exhausted = ::http::Response::builder().header("x-ratelimit-remaining", "0");
         let response = exhausted.header("x-ratelimit-reset-after", "2.5").body("").unwrap();
         assert_eq!(interpret(Kind::Discord, response.into()).await.unwrap().as_millis(), 2500);
+    }
+
+    #[tokio::test]
+    async fn only_discords_own_404_ends_a_webhook() {
+        let server = ("server", "mock");
+        let deleted = r#"{"message": "Unknown Webhook", "code": 10015}"#;
+        assert!(refused(Kind::Discord, 404, server, deleted).await.is_gone);
+        assert!(!refused(Kind::Discord, 404, server, "no such page").await.is_gone);
+        assert!(!refused(Kind::Webhook, 404, server, deleted).await.is_gone);
     }
 
     #[tokio::test]

@@ -37,6 +37,7 @@ struct Failure {
     /// Whether a smaller message might be accepted.
     may_be_too_large: bool,
     retry_after: Duration,
+    is_gone: bool,
 }
 
 impl From<String> for Failure {
@@ -149,15 +150,15 @@ async fn deliver(notification: Notification, endpoint: Result<Endpoint, String>,
 
     let accepted = batches.accepted();
     match result {
-        Ok(pause) => Outcome { accepted, error: None, retry_after: pause },
-        Err(Failure { reason, retry_after, .. }) => {
+        Ok(pause) => Outcome { accepted, error: None, retry_after: pause, is_gone: false },
+        Err(Failure { reason, retry_after, is_gone, .. }) => {
             let hint = if tls::is_untrusted(&reason) {
                 "; to trust this certificate or its CA, use --ca FILE"
             } else {
                 ""
             };
             let error = plain_text(&endpoint.redact(&reason), ERROR_BYTES_MAX).replace('\n', " ") + hint;
-            Outcome { accepted, error: Some(error), retry_after }
+            Outcome { accepted, error: Some(error), retry_after, is_gone }
         }
     }
 }

@@ -82,6 +82,20 @@ fn retry_after_delays_the_next_delivery_by_up_to_an_hour() {
 }
 
 #[test]
+fn deleted_webhook_gets_nothing_until_its_receiver_is_replaced() {
+    let mut cluster = Cluster::new();
+    cluster.failing.push("ops");
+    cluster.is_gone = true;
+    cluster.set_node(4, Down);
+    assert_eq!(cluster.run(MINUTE), NOTHING);
+
+    cluster.failing.clear();
+    assert_eq!(cluster.run(2 * HOUR), NOTHING);
+    cluster.add_receiver("ops", Receiver::default());
+    assert!(cluster.run(MINUTE).iter().any(|line| line == FIRING));
+}
+
+#[test]
 fn replaced_receiver_is_notified_of_firing_alerts_again() {
     let mut cluster = Cluster::new();
     cluster.set_node(4, Down);

@@ -40,6 +40,8 @@ struct Cluster {
     failing: Vec<&'static str>,
     /// The pause that they ask for.
     retry_after: Duration,
+    /// They say that their URL was deleted.
+    is_gone: bool,
     /// `RECEIVER firing|resolved RULE SUBJECT [APP…]`.
     sent: Vec<String>,
     events: Vec<String>,
@@ -59,6 +61,7 @@ impl Cluster {
             led_for: Duration::MAX,
             failing: Vec::new(),
             retry_after: Duration::ZERO,
+            is_gone: false,
             sent: Vec::new(),
             events: Vec::new(),
             writes: 0,
@@ -173,7 +176,12 @@ impl Cluster {
         for notification in self.outbox.plan(&self.records, now) {
             self.outbox.begin(&notification);
             let outcome = if self.failing.contains(&notification.name.as_str()) {
-                Outcome { accepted: 0, error: Some("refused".into()), retry_after: self.retry_after }
+                Outcome {
+                    accepted: 0,
+                    error: Some("refused".into()),
+                    retry_after: self.retry_after,
+                    is_gone: self.is_gone,
+                }
             } else {
                 self.sent.extend(lines(&notification));
                 Outcome { accepted: notification.items.len(), ..Outcome::default() }
