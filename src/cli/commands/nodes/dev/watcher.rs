@@ -16,6 +16,10 @@ const BURST_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Further events are dropped, since these already prompt a snapshot.
 const EVENTS_MAX: usize = 4096;
+/// The statfs(2) types whose files another machine can change without an event: NFS, SMB in two versions, Ceph, 9P (as
+/// in WSL2's `/mnt/c`), VirtualBox's shared folders, and FUSE (as in sshfs and virtiofs).
+const SHARED_FILE_SYSTEMS: [u32; 7] =
+    [0x6969, 0xFF53_4D42, 0xFE53_4D42, 0x00C3_6400, 0x0102_1997, 0x786F_4256, 0x6573_5546];
 
 /// The differences between two snapshots. Paths are relative to the directory.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -39,6 +43,7 @@ impl Watcher {
             _sender: sender,
             snapshot: Snapshot::default(),
             problem: None,
+            is_shared: false,
         };
         scanner.scan();
 
@@ -73,11 +78,13 @@ struct Scanner {
     snapshot: Snapshot,
     /// The error of the last scan. The directory may be gone, and with it its watch.
     problem: Option<String>,
+    /// A directory is on one of [`SHARED_FILE_SYSTEMS`].
+    is_shared: bool,
 }
 
 impl Scanner {
     fn await_burst(&self) {
-        let polls = self.notifier.is_none() || self.problem.is_some();
+        let polls = self.notifier.is_none() || self.problem.is_some() || self.is_shared;
         if polls {
             self.await_event(POLL_INTERVAL);
         } else {
@@ -102,7 +109,9 @@ impl Scanner {
     fn scan(&mut self) -> Changes {
         // Each directory has its own watch, so that ignored ones such as node_modules cost none.
         let notifier = &mut self.notifier;
+        let is_shared = &mut self.is_shared;
         let mut watch = |directory: &Path| {
+            *is_shared = *is_shared || is_on_shared_file_system(directory);
             let result = notifier.as_mut().map(|it| it.watch(directory, RecursiveMode::NonRecursive));
             if let Some(Err(error)) = result
                 && matches!(error.kind, notify::ErrorKind::MaxFilesWatch)
@@ -129,6 +138,10 @@ impl Scanner {
             }
         }
     }
+}
+
+fn is_on_shared_file_system(directory: &Path) -> bool {
+    rustix::fs::statfs(directory).is_ok_and(|found| SHARED_FILE_SYSTEMS.contains(&(found.f_type as u32)))
 }
 
 fn notifier(sender: SyncSender<Option<PathBuf>>) -> notify::Result<RecommendedWatcher> {
