@@ -256,6 +256,9 @@ Resources:
       UnhealthyThresholdCount: 2
       TargetGroupAttributes:
         - {Key: deregistration_delay.timeout_seconds, Value: "30"}
+        # A stopping node fails its health check, and then finishes its requests.
+        - {Key: target_health_state.unhealthy.connection_termination.enabled, Value: "false"}
+        - {Key: target_health_state.unhealthy.draining_interval_seconds, Value: "300"}
       Targets: [{Id: !Ref ServerA}, {Id: !Ref ServerB}, {Id: !Ref ServerC}]
   HttpListener:
     Type: AWS::ElasticLoadBalancingV2::Listener
@@ -279,6 +282,9 @@ Resources:
       UnhealthyThresholdCount: 2
       TargetGroupAttributes:
         - {Key: deregistration_delay.timeout_seconds, Value: "30"}
+        # A stopping node fails its health check, and then finishes its requests.
+        - {Key: target_health_state.unhealthy.connection_termination.enabled, Value: "false"}
+        - {Key: target_health_state.unhealthy.draining_interval_seconds, Value: "300"}
       Targets: [{Id: !Ref ServerA}, {Id: !Ref ServerB}, {Id: !Ref ServerC}]
   HttpsListener:
     Type: AWS::ElasticLoadBalancingV2::Listener
