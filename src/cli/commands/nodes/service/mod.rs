@@ -14,8 +14,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use unit::{SHUTDOWN_PATHS, SHUTDOWN_SETTINGS, WORKLOADS_UNIT_PATH, unit, workloads_unit};
 pub(crate) use unit::{UNIT_PATH, data_dir_of, installed_data_dir};
-use unit::{WORKLOADS_UNIT_PATH, unit, workloads_unit};
 
 pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/nodectl";
 
@@ -136,13 +136,17 @@ fn part(data_dir: &Path, http: Option<SocketAddr>) -> Result<Part, Failure> {
     }
 }
 
-/// Creates the service's group and writes both units. Returns false if they were up to date.
+/// Creates the service's group and writes its units. Returns false if they were up to date.
 fn write_units(program: &Path, data_dir: &Path, part: Part) -> Result<bool, Failure> {
     create_group();
 
     let workloads = write_if_changed(Path::new(WORKLOADS_UNIT_PATH), &workloads_unit(program, data_dir)?)?;
     let node = write_if_changed(Path::new(UNIT_PATH), &unit(program, data_dir, part)?)?;
-    Ok(workloads || node)
+    let mut is_changed = workloads || node;
+    for path in SHUTDOWN_PATHS {
+        is_changed |= write_if_changed(Path::new(path), SHUTDOWN_SETTINGS)?;
+    }
+    Ok(is_changed)
 }
 
 /// The node opens its socket to this group when it starts. Without the group, only root can use it.
@@ -184,6 +188,10 @@ fn write_if_changed(path: &Path, text: &str) -> Result<bool, Failure> {
     let mut temporary = PathBuf::from(path).into_os_string();
     temporary.push(".new");
     let write = || -> io::Result<()> {
+        if let Some(directory) = path.parent().filter(|it| !it.exists()) {
+            std::fs::create_dir(directory)?;
+            std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o755))?;
+        }
         std::fs::write(&temporary, text)?;
         // Enrolment leaves a private umask, but other users' commands read the unit too.
         std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(0o644))?;

@@ -1,6 +1,6 @@
 //! `nodectl node service uninstall`: removes the units and everything that the node runs on this machine.
 
-use super::unit::{TEARDOWN_VERB, UNIT_PATH, WORKLOADS_UNIT_PATH, installed_data_dir};
+use super::unit::{SHUTDOWN_PATHS, TEARDOWN_VERB, UNIT_PATH, WORKLOADS_UNIT_PATH, installed_data_dir};
 use super::{DEFAULT_DATA_DIR, has_systemd, systemctl};
 use crate::confirm;
 use crate::failure::Failure;
@@ -119,13 +119,17 @@ fn remove_workloads(data_dir: &Path, deletes_data: bool) -> anyhow::Result<()> {
 }
 
 fn remove_units(paths: &[&str]) -> Result<(), Failure> {
-    for path in [ENABLED_LINK].iter().chain(paths) {
+    for path in [ENABLED_LINK].iter().chain(&SHUTDOWN_PATHS).chain(paths) {
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(Failure::new(format!("could not remove {path}: {error}")));
             }
             _ => {}
         }
+    }
+    // A directory with other drop-ins stays.
+    for directory in SHUTDOWN_PATHS.iter().filter_map(|path| Path::new(path).parent()) {
+        _ = std::fs::remove_dir(directory);
     }
     if paths.is_empty() || !has_systemd() {
         return Ok(());

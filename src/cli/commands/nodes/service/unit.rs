@@ -7,6 +7,18 @@ use std::path::{Path, PathBuf};
 pub const UNIT_PATH: &str = "/etc/systemd/system/nodectl.service";
 pub const WORKLOADS_UNIT_PATH: &str = "/etc/systemd/system/nodectl-workloads.service";
 
+/// The drop-ins that let a shutdown take as long as the units may.
+pub const SHUTDOWN_PATHS: [&str; 2] = [
+    "/etc/systemd/system/reboot.target.d/nodectl.conf",
+    "/etc/systemd/system/poweroff.target.d/nodectl.conf",
+];
+pub(super) const SHUTDOWN_SETTINGS: &str = "# Written by `nodectl node service install`.
+[Unit]
+# The default of 30 minutes would cut a long grace period short. The node may take 125 minutes to
+# stop, and its workloads 65.
+JobTimeoutSec=190min
+";
+
 /// The node's hidden command that stops its containers and proxy.
 pub const TEARDOWN_VERB: &str = "stop-workloads";
 
