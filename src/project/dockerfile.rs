@@ -18,6 +18,8 @@ const UNKNOWN: char = '*';
 const INSTRUCTIONS_MAX: usize = 2000;
 /// An `ARG` that changes with the app's variables in `[build] secrets`, so that the steps after it run again.
 pub const SECRETS_ARGUMENT: &str = "NODECTL_SECRETS_VERSION";
+/// Begins the id of a build's secret that is the value of an `ARG`, as in `arg:API_URL`.
+pub const ARGUMENT_PREFIX: &str = "arg:";
 /// Enough to recognise a build context.
 const COPIES_MAX: usize = 50;
 

@@ -212,11 +212,13 @@ impl Executor for Job {
     }
 
     fn run(&self, command: Command, layer: &Path) -> Result<u32> {
-        let mut secrets: Vec<_> = self.build.options.secrets.values().cloned().collect();
-        // An imported .env file makes secrets of values such as `1`, which would mask much of the output.
-        if matches!(self.build.method, Method::Buildpack(_)) {
-            secrets.retain(|secret| secret.expose().len() >= crate::redact::SHORTEST);
-        }
+        // Variables have values such as `1`, which would mask much of the output.
+        let is_buildpack = matches!(self.build.method, Method::Buildpack(_));
+        let masked = self.build.options.secrets.iter().filter(|(id, secret)| {
+            let is_variable = is_buildpack || id.starts_with(nodectl_build::dockerfile::ARGUMENT_PREFIX);
+            !is_variable || secret.expose().len() >= crate::redact::SHORTEST
+        });
+        let secrets: Vec<_> = masked.map(|(_, secret)| secret.clone()).collect();
         let sandbox = Sandbox {
             runner: &self.runner,
             session: &self.session,

@@ -27,6 +27,7 @@ use expand::Scope;
 use nodectl_images::{Platform, Store};
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::ids::TenantName;
+pub use nodectl_project::dockerfile::ARGUMENT_PREFIX;
 use parse::{Dockerfile, Instruction, Setting, Stage, Step};
 use serde_json::{Value, json};
 use std::cell::RefCell;
@@ -327,8 +328,11 @@ fn global_scope(dockerfile: &Dockerfile, options: &Options) -> Result<Scope> {
 }
 
 fn argument(options: &Options, name: &str, default: Option<&str>, scope: &Scope) -> Result<Option<String>> {
-    match options.args.get(name) {
-        Some(given) => Ok(Some(given.clone())),
+    // An empty secret stands for a variable that the user has not set.
+    let secret = options.secrets.get(&format!("{ARGUMENT_PREFIX}{name}"));
+    let secret = secret.and_then(SecretValue::as_variable).filter(|value| !value.is_empty());
+    match options.args.get(name).map(String::as_str).or(secret) {
+        Some(given) => Ok(Some(given.to_owned())),
         None => default.map(|default| scope.expand(default)).transpose(),
     }
 }

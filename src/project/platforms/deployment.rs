@@ -125,6 +125,13 @@ impl App {
         self.get("build.static").as_str()
     }
 
+    /// The ids of the build's secrets whose values the user must set, each with the name of its variable.
+    pub fn required_build_secrets(&self) -> impl Iterator<Item = (&str, &str)> {
+        let secrets = self.get("build.secrets").as_object().into_iter().flatten();
+        let secrets = secrets.filter_map(|(id, name)| Some((id.as_str(), name.as_str()?)));
+        secrets.filter(|(_, name)| self.required.contains(*name))
+    }
+
     /// The variables that get the URL of a database.
     pub fn database_variables(&self) -> Vec<String> {
         keys(self.get("databases"))

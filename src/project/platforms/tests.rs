@@ -255,6 +255,23 @@ databases: [{ name: main, plan: 2c-8g }]";
 }
 
 #[test]
+fn a_services_own_dockerfile_gets_the_arguments_that_the_user_sets() {
+    let text = "services:
+- type: web
+  name: shop
+  runtime: docker
+  envVars:
+  - { key: API, sync: false }
+  - { key: TOKEN, sync: false }
+  - { key: MODE, value: fast }";
+    let dockerfile = "FROM base\nARG API\nARG MODE\nARG OTHER";
+    let deployment = accept(&[("render.yaml", text), ("Dockerfile", dockerfile)]);
+    assert_eq!(*deployment.apps[0].get("build.secrets"), json!({ "arg:API": "API" }));
+    assert_eq!(*deployment.apps[0].get("build.args"), json!({ "MODE": "fast" }));
+    assert_eq!(losses(&deployment), [""; 0]);
+}
+
+#[test]
 fn a_migration_that_cannot_leave_the_build_is_reported() {
     let package = r#"{"scripts": {"build": "prisma migrate deploy && next build", "pack": "next build"}}"#;
     for (build, script, is_lost) in [

@@ -67,3 +67,20 @@ fn a_dockerfile_whose_binary_is_missing_is_not_built() {
         assert_eq!(project.builds().as_array().unwrap().len(), 1, "only that of the base image");
     });
 }
+
+#[test]
+fn a_render_services_dockerfile_gets_the_variable_that_the_user_was_asked_for() {
+    on_own_network(|| {
+        let project = Project::new();
+        let service = "{ type: web, name: shop, runtime: docker, envVars: [{ key: TOKEN, sync: false }] }";
+        project.write("render.yaml", format!("services: [{service}]"));
+        project.write("Dockerfile", format!("{IMAGE}\nARG TOKEN=none\nRUN echo $TOKEN | tee /built-with"));
+
+        project.ok("deploy -f render.yaml --yes");
+        assert_eq!(project.in_app("cat /built-with"), "none");
+
+        let output = project.ok("deploy -f render.yaml -e TOKEN");
+        assert_eq!(project.in_app("cat /built-with"), "s3cr3t-value");
+        assert!(!output.contains("s3cr3t-value"), "{output}");
+    });
+}

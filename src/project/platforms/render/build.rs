@@ -6,7 +6,7 @@
 use super::versions::RUNTIMES;
 use super::{Blueprint, DEFAULT_PORT, Kind, Resource, moved, steps};
 use crate::compose::syntax::yaml::entries;
-use crate::dockerfile::Dockerfile;
+use crate::dockerfile::{ARGUMENT_PREFIX, Dockerfile};
 use crate::label::label_from;
 use crate::languages;
 use crate::listing::{Listing, split};
@@ -146,13 +146,25 @@ impl Service<'_> {
                 app.insert("build.args", &name, value, self.node);
             }
         }
-        let is_secret = |name: &&String| app.required.contains(*name) || app.get("env")[*name].is_object();
-        if let Some(name) = arguments.keys().find(is_secret) {
-            self.node
-                .get("name")
-                .lose(format!("the secret {name} is no build argument; use [build] secrets or args"));
+        let asked = app.required.iter().filter(|name| is_unknown && is_plain_name(name));
+        let names: Vec<String> = arguments.keys().chain(asked).cloned().collect();
+        for name in names {
+            self.pass_secret(app, &name);
         }
         start_of_image(self.node, Some(&dockerfile))
+    }
+
+    /// Gives an `ARG` the value of the variable with its name, if the file does not have that value.
+    fn pass_secret(&self, app: &mut App, name: &str) {
+        let node = self.node.get("name");
+        let stored = app.get("env")[name]["secret"].as_str().map(str::to_owned);
+        let secret = match stored {
+            Some(secret) if app.generated.contains(&secret) => secret,
+            Some(_) => return node.lose(format!("ARG {name} does not get the database's password")),
+            None if app.required.contains(name) => name.to_owned(),
+            None => return,
+        };
+        app.insert("build.secrets", &format!("{ARGUMENT_PREFIX}{name}"), secret, self.node);
     }
 
     fn native(&self, app: &mut App, runtime: Option<&str>) -> Start {

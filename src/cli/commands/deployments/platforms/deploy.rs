@@ -103,9 +103,13 @@ impl Source {
             std::fs::write(&path, text)?;
             std::fs::write(path.with_added_extension("dockerignore"), &app.dockerignore)?;
             what.build.dockerfile = Some(path);
+        }
 
-            let given = environment(&what.env)?.into_iter().filter(|(name, _)| app.required.contains(name));
-            what.build.secret_values.extend(given.map(|(name, value)| (name, value.into())));
+        let given = environment(&what.env)?;
+        for (id, name) in app.required_build_secrets() {
+            what.build
+                .secret_values
+                .extend(given.get(name).map(|value| (id.to_owned(), value.clone().into())));
         }
         Ok(what)
     }
@@ -147,10 +151,13 @@ impl Source {
         for (app, what) in apps.iter().zip(self.arguments(&args.what)?) {
             args.what = what;
             // With --yes, the build does without the variables that have no value.
-            if args.yes && app.dockerfile.is_some() {
+            if args.yes && app.required_build_secrets().next().is_some() {
                 let known = variables_of(app, &args.what, &client).await?;
-                let missing = app.required.difference(&known).map(|name| (name.clone(), Default::default()));
-                args.what.build.secret_values.extend(missing);
+                let missing = app.required_build_secrets().filter(|(_, name)| !known.contains(*name));
+                args.what
+                    .build
+                    .secret_values
+                    .extend(missing.map(|(id, _)| (id.to_owned(), Default::default())));
             }
             let code = Box::pin(deploy::deploy_one(&args, client.clone(), out, leaves_on_interrupt)).await?;
             if code != ExitCode::SUCCESS {
