@@ -1,8 +1,8 @@
 //! Tells a new app where its framework keeps data by default, although no file declares a volume. See [`STORES`].
 
-use super::{Deploy, Unused};
+use super::{Deploy, Method, Unused, sqlite_file};
 use crate::label::label_from;
-use crate::listing::Listing;
+use crate::listing::{Listing, split};
 use crate::ways::BUILDPACK_DIRECTORY;
 use std::path::{Path, PathBuf};
 
@@ -106,7 +106,7 @@ pub(super) fn check(source: &Listing<'_>, deploy: &Deploy) -> Vec<Unused> {
         find(true).filter(|_| !has_server).into_iter().chain(find(false)).collect();
     stores.dedup_by_key(|(store, _)| store.path);
     if stores.is_empty() && !has_server {
-        return Vec::from_iter(of_dockerfile(deploy));
+        return Vec::from_iter(of_dockerfile(deploy).or_else(|| of_code(source, deploy)));
     }
     stores.into_iter().filter_map(|(store, file)| store.warning(file, deploy)).collect()
 }
@@ -123,6 +123,36 @@ fn of_dockerfile(deploy: &Deploy) -> Option<Unused> {
         format!("{file} keeps a database in {}, and every restart loses that data", database.display());
     let remedy = remedy(&format!("data:{}", database.parent()?.display()), deploy);
     Some(Unused { file, summary, advice: vec![format!("to keep it, {remedy}")], is_warning: true })
+}
+
+/// With any volume, a variable has probably moved the file there.
+fn of_code(source: &Listing<'_>, deploy: &Deploy) -> Option<Unused> {
+    if !deploy.kept_paths().is_empty() || matches!(deploy.method, Method::NoBuild) {
+        return None;
+    }
+    let found = sqlite_file::find(source)?;
+
+    let (directory, name) = split(&found.path);
+    let has_code =
+        directory.is_empty() || directory == "/" || source.paths().any(|it| it.starts_with(directory));
+    let target = working_directory(deploy).map(|working| working.join(directory.trim_end_matches('/')));
+    let advice = match target.filter(|_| !has_code) {
+        Some(target) => remedy(&format!("data:{}", target.display()), deploy),
+        None => format!("{}, and make the app use /data/{name}", remedy("data:/data", deploy)),
+    };
+
+    let file = found.named_in.to_owned();
+    let summary =
+        format!("{file} keeps a database in {} by default, and every restart loses that data", found.path);
+    Some(Unused { file, summary, advice: vec![format!("to keep it, {advice}")], is_warning: true })
+}
+
+/// `None` if it depends on a base image.
+fn working_directory(deploy: &Deploy) -> Option<PathBuf> {
+    match deploy.dockerfile() {
+        Some(dockerfile) => dockerfile.working_directory(),
+        None => Some(PathBuf::from(BUILDPACK_DIRECTORY)),
+    }
 }
 
 fn remedy(volume: &str, deploy: &Deploy) -> String {
@@ -144,10 +174,7 @@ impl Store {
     }
 
     fn warning(&self, file: &str, deploy: &Deploy) -> Option<Unused> {
-        let directory = match deploy.dockerfile() {
-            Some(dockerfile) => dockerfile.working_directory(),
-            None => Some(PathBuf::from(BUILDPACK_DIRECTORY)),
-        };
+        let directory = working_directory(deploy);
         let target = directory.map(|directory| directory.join(self.path)).filter(|_| self.setting.is_none());
         let is_kept = |kept: &String| target.as_ref().is_none_or(|target| target.starts_with(kept));
         if deploy.kept_paths().iter().any(is_kept) {

@@ -7,6 +7,7 @@
 mod arguments;
 mod files;
 mod framework_data;
+mod sqlite_file;
 #[cfg(test)]
 mod tests;
 

@@ -137,6 +137,28 @@ fn a_new_app_is_offered_a_volume_for_the_database_that_its_dockerfile_names() {
 }
 
 #[test]
+fn a_new_app_is_offered_a_volume_for_the_database_that_its_code_names() {
+    let driver = ("go.mod", "module shop\nrequire gorm.io/driver/sqlite v1.6.0");
+    for (file, code, advice) in [
+        ("config/config.go", r#"Connection: "data/shop.db","#, Some("deploy with -v data:/srv/data")),
+        ("main.go", r#"open("/var/lib/shop/shop.db")"#, Some("deploy with -v data:/var/lib/shop")),
+        ("db/open.go", r#"open("./db/shop.db")"#, Some("-v data:/data, and make the app use /data/shop.db")),
+        ("app.py", "URI = 'sqlite:///shop.db'", Some("-v data:/data, and make the app use /data/shop.db")),
+        ("app.py", "patch('shop.db')", None),
+        ("main.go", r#"// open("data/shop.db")"#, None),
+        ("main.go", r#"open("/tmp/shop.db")"#, None),
+        ("main.go", r#"open("data/cities.db")"#, None),
+        ("config/config_test.go", r#"open("data/shop.db")"#, None),
+    ] {
+        let content = if code.contains("cities") { "data/cities.db" } else { "README" };
+        let files = [driver, (file, code), (content, "")];
+        let found = report(&with_dockerfile("FROM base\nWORKDIR /srv"), &files);
+        assert!(advice.map_or(found.is_empty(), |it| found.ends_with(it)), "{code}: {found}");
+        assert_eq!(report(&with_dockerfile("FROM base\nVOLUME /state"), &files), "");
+    }
+}
+
+#[test]
 fn a_new_app_is_offered_the_volume_of_its_framework() {
     let files = [("config/database.yml", "production:\n  database: storage/production.sqlite3")];
     assert_has(&report(&with_buildpacks(), &files), &["Rails keeps its SQLite", "-v storage:/app/storage"]);
