@@ -187,7 +187,8 @@ impl Dockerfile {
     }
 
     /// Its build context: the directory around it that has the most of the files that it copies. Among equals, that is
-    /// the nearest one with a project file, or else the top. It is empty or ends with a slash.
+    /// the nearest one with a project file, or else one with a file that it runs, or else the top. It is empty
+    /// or ends with a slash.
     pub(crate) fn context(&self, source: &Listing<'_>) -> &str {
         let copied: Vec<&String> =
             self.instructions.iter().flat_map(Instruction::sources).take(COPIES_MAX).collect();
@@ -200,8 +201,12 @@ impl Dockerfile {
                 start != "." && files.paths().any(|path| path.starts_with(start))
             };
             let is_project =
-                directory.is_empty() || files.paths().any(|path| languages::of_file(path).is_some());
-            (copied.iter().filter(|name| exists(name)).count(), is_project)
+                files.paths().any(|path| !path.contains('/') && languages::of_file(path).is_some());
+            let mut words = self.all("RUN").flat_map(|it| &it.words);
+            let has_script = !is_project && words.any(|word| files.has(word.trim_start_matches("./")));
+            let count = copied.iter().filter(|name| exists(name)).count();
+            let is_fallback = !is_project && directory.is_empty();
+            (count, is_project, has_script, is_fallback)
         };
         let directories = self.path.match_indices('/').map(|(slash, _)| &self.path[..=slash]);
         std::iter::once("").chain(directories).max_by_key(rank).unwrap_or_default()
@@ -317,6 +322,21 @@ mod tests {
         assert_eq!(file.ports(), [3000]);
         assert_eq!(file.working_directory(), Some(PathBuf::from("/srv/app")));
         assert_eq!(file.base_image(), "a");
+    }
+
+    #[test]
+    fn a_script_that_it_runs_decides_between_contexts_without_a_project_file() {
+        for (steps, other, expected) in [
+            ("RUN python make-data.py", "README", "seed/"),
+            ("RUN python make-data.py", "worker/Worker.csproj", "seed/"),
+            ("RUN true", "worker/Worker.csproj", ""),
+            ("RUN true", "README", ""),
+            ("RUN python make-data.py", "go.mod", ""),
+        ] {
+            let file = Dockerfile::parse("seed/Dockerfile", &format!("FROM base\nCOPY . .\n{steps}"));
+            let files = [("seed/make-data.py", ""), (other, "")];
+            assert_eq!(file.context(&Listing::of_texts(&files)), expected, "{steps}, {other}");
+        }
     }
 
     #[test]
