@@ -10,8 +10,8 @@ use nodectl_base::outbound::server::{self, Trust};
 use nodectl_base::outbound::tls::is_untrusted;
 use nodectl_base::outbound::{names, port};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::OUTSIDE_STATUS;
 use nodectl_model::cluster::services::Service;
-use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::outside::guard::Forbidden;
@@ -121,7 +121,7 @@ async fn update(store: &dyn Store, ports: &dyn HostPorts, state: &ClusterState, 
         tracing::info!(service = %key.qualified(), status = ?new, "the servers of an outside service changed");
         // Each change of the declaration gives the status a new version too.
         let version = state.setting_version(&status_key(&key));
-        let change = SettingChange::json(status_key(&key), &new).if_version(version);
+        let change = OUTSIDE_STATUS.set(status_key(&key), &new).if_version(version);
         if let Err(error) = store.propose("services", Action::ChangeSettings(vec![change])).await {
             tracing::debug!(%error, "could not record the servers of an outside service");
         }

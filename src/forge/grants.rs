@@ -7,11 +7,11 @@
 use super::confine::Confinement;
 use super::previews::AUTHOR;
 use super::records::{Connection, Preview, PreviewOptions};
+use crate::records::PREVIEW;
 use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::Basis;
 use nodectl_model::app::{AppSpec, Release};
-use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::database::Change;
 use nodectl_model::forge::{PREVIEWS, setting_key};
@@ -131,7 +131,7 @@ fn plan_withdrawal(
     let record = |changed: Preview| {
         let name = setting_key(PREVIEWS, key);
         let version = state.setting_version(&name);
-        Action::ChangeSettings(vec![SettingChange::json(name, &changed).if_version(version)])
+        Action::ChangeSettings(vec![PREVIEW.set(name, &changed).if_version(version)])
     };
     let options = preview.current_options(state, key);
     if options != preview.options {

@@ -109,7 +109,7 @@ impl Follower {
     }
 
     async fn record(&self, target: Target, attempt: &Attempt) -> Result<(), Fault> {
-        self.write(vec![SettingChange::json(attempt_key(&self.access.app, target), attempt)]).await
+        self.write(vec![ATTEMPT.set(attempt_key(&self.access.app, target), attempt)]).await
     }
 
     /// The deployment's own alert reports the cause.

@@ -63,7 +63,7 @@ impl Forge {
 
         let key = setting_key(PREVIEWS, app);
         let changes = vec![
-            SettingChange::json(key.clone(), &preview).if_version(state.setting_version(&key)),
+            PREVIEW.set(key.clone(), &preview).if_version(state.setting_version(&key)),
             SettingChange::remove(setting_key(ENDED_PREVIEWS, app)).if_version(0),
         ];
         let proposed = self.store.propose(by, Action::ChangeSettings(changes)).await;
@@ -100,8 +100,7 @@ impl Forge {
             } else if is_orphan || left_ms == 0 && !is_being_deployed(&state, &app, &preview) {
                 // The version check protects a preview whose life has just been extended.
                 let key = setting_key(PREVIEWS, &app);
-                changes
-                    .push(SettingChange::json(key.clone(), &preview).if_version(state.setting_version(&key)));
+                changes.push(PREVIEW.set(key.clone(), &preview).if_version(state.setting_version(&key)));
                 changes.push(SettingChange::set(setting_key(ENDED_PREVIEWS, &app), ""));
             } else {
                 delay = delay.min(Duration::from_millis(left_ms).max(REMOVAL_INTERVAL));

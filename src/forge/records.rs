@@ -39,7 +39,7 @@ nodectl_model::records! {
     }
     replaceable {
         pub ATTEMPT: Attempt = PROGRESS;
-        RENAME: Renamed = PROGRESS;
+        pub(crate) RENAME: Renamed = PROGRESS;
     }
 }
 

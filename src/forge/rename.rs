@@ -6,8 +6,8 @@ use super::client::Endpoint;
 use super::leader::Follower;
 use super::records::{Connection, RENAMED, progress_key};
 use crate::Fault;
+use crate::records::RENAME;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::settings::SettingChange;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 
@@ -45,6 +45,6 @@ impl Follower {
 
         tracing::info!(app = app.qualified(), url, "a repository was renamed");
         let record = Renamed { connection_version: self.version, url, api };
-        self.write(vec![SettingChange::json(progress_key(app, RENAMED), &record)]).await
+        self.write(vec![RENAME.set(progress_key(app, RENAMED), &record)]).await
     }
 }

@@ -166,7 +166,7 @@ impl Task {
 
     /// The change that stores this record.
     pub fn write(&self) -> SettingChange {
-        SettingChange::json(key(&self.id), self)
+        TASK.set(key(&self.id), self)
     }
 
     /// A task on a node that is down counts as lost, until that node returns and reports a result.

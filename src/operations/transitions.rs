@@ -4,7 +4,7 @@ use crate::Error;
 use crate::kinds::{self, Undo};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
-use nodectl_model::operation::{Cancellation, Cause, Operation, Plan, Status, Step};
+use nodectl_model::operation::{CANCELLATION, Cancellation, Cause, Operation, Plan, Status, Step};
 use nodectl_model::time::Timestamp;
 
 /// Starts the undo of a failed or cancelled operation, or else has it wait for a person.
@@ -34,7 +34,7 @@ pub fn cancel(
     } else if request.abandons && !matches!(operation.plan, Plan::NodeLeave(_)) {
         "only a blocked one can be abandoned"
     } else if operation.can_undo() || operation.status == Status::Undoing {
-        return Ok(vec![SettingChange::json(operation.cancellation_key(), &request)]);
+        return Ok(vec![CANCELLATION.set(operation.cancellation_key(), &request)]);
     } else {
         "can no longer be undone"
     };

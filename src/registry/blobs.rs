@@ -10,7 +10,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use http::{Method, StatusCode, header};
 use http_body_util::StreamBody;
 use nodectl_base::requests::header_text;
-use nodectl_images::registry::catalog::{Kind, Record, Repository};
+use nodectl_images::registry::catalog::{CONTENT, Kind, Record, Repository};
 use nodectl_images::registry::route::download_range;
 use nodectl_images::registry::{Code, Error, OciDigest, manifest, retention};
 use nodectl_images::{BlobWriter, OCI_MANIFEST, Pin};
@@ -121,11 +121,8 @@ impl Call<'_> {
     /// Adds content to this repository, once a second server has it.
     pub(super) async fn record(&self, kind: Kind, content: &Content) -> Result<(), Fault> {
         self.registry.replicas.replicate(&content.stored).await?;
-        self.write(vec![SettingWrite::json(
-            self.repository.key(kind, content.digest.as_str()),
-            &content.record,
-        )])
-        .await
+        self.write(vec![CONTENT.set(self.repository.key(kind, content.digest.as_str()), &content.record)])
+            .await
     }
 
     /// Renews the lease of a record, and returns whether the record exists.

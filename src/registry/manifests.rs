@@ -9,7 +9,7 @@ use http::{StatusCode, header};
 use nodectl_base::requests::header_text;
 use nodectl_images::digest_bytes;
 use nodectl_images::name::ImageName;
-use nodectl_images::registry::catalog::{Kind, Record, Tag};
+use nodectl_images::registry::catalog::{Kind, Record, TAG, Tag};
 use nodectl_images::registry::manifest::{self, MAX_MANIFEST_BYTES};
 use nodectl_images::registry::route::Reference;
 use nodectl_images::registry::{Code, Error, OciDigest};
@@ -95,7 +95,7 @@ impl Call<'_> {
         }
 
         let record = Tag { digest: digest.clone(), image };
-        self.write(vec![SettingWrite::json(self.repository.key(Kind::Tag, tag), &record)]).await
+        self.write(vec![TAG.set(self.repository.key(Kind::Tag, tag), &record)]).await
     }
 
     async fn remove_image_name(&self, name: String) -> Result<(), Fault> {

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
     use nodectl_controller::vault::NodeKey;
     use nodectl_model::app::secret::SecretValue;
-    use nodectl_model::cluster::settings::SettingWrite;
+    use nodectl_model::cluster::records::CERTIFICATE;
     use nodectl_model::command::Action;
     use nodectl_model::ids::NodeId;
     use nodectl_model::ingress::certificates::{Certificate, acme_key};
@@ -77,7 +77,7 @@ mod tests {
         let mut issue = |host: &str| {
             let certificate = Certificate { hosts: vec![host.into()], ..Certificate::default() };
             let write =
-                SettingWrite::json(acme_key(host), &certificate).with_secret(SecretValue::new("key".into()));
+                CERTIFICATE.set(acme_key(host), &certificate).with_secret(SecretValue::new("key".into()));
             let change = vault.seal_setting(&world.state, &write).unwrap();
             world.act(Action::ChangeSettings(vec![change])).into_result().unwrap();
             world.state.clone()

@@ -89,7 +89,7 @@ impl Api {
 
         let warnings = self.check_address(&state, &target).await?;
         let record = FloatingAddress::new(target);
-        let write = SettingWrite::json(record.key(), &record).if_version(0);
+        let write = ADDRESS.set(record.key(), &record).if_version(0);
         self.write_settings(vec![write, SettingWrite::set(EVER_USED, "")]).await?;
 
         let placed = tokio::time::timeout(PLACED_WITHIN, self.placed_address(&record)).await.ok().flatten();

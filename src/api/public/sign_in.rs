@@ -7,6 +7,7 @@ use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::features::LEVEL_8;
+use nodectl_model::cluster::records::{ADMINISTRATOR_GROUPS, GROUP_ROLES, IDENTITY_PROVIDER};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_model::sign_in::{ADMINISTRATORS, EVERYONE, PROVIDER, Provider, ROLES, parse_group};
@@ -87,7 +88,7 @@ impl Api {
 
         let client = Box::pin(oidc::Client::discover(new)).await;
         let provider = client.map_err(|error| Fault::Invalid(error.to_string()))?.provider;
-        let write = SettingWrite::json(PROVIDER, &provider).if_version(state.setting_version(PROVIDER));
+        let write = IDENTITY_PROVIDER.set(PROVIDER, &provider).if_version(state.setting_version(PROVIDER));
         Ok(match secret {
             Some(secret) => write.with_secret(secret),
             None => write,
@@ -173,7 +174,7 @@ fn mapping_write(
         } else if !groups.remove(&group) {
             return Err(not_mapped());
         }
-        SettingWrite::json(ADMINISTRATORS, &groups)
+        ADMINISTRATOR_GROUPS.set(ADMINISTRATORS, &groups)
     } else {
         let tenant = TenantName::new(&mapping.tenant).map_err(|error| Fault::Invalid(error.to_string()))?;
         if !state.has_tenant(&tenant) {
@@ -196,7 +197,7 @@ fn mapping_write(
         } else if roles.remove(&group).is_none() {
             return Err(not_mapped());
         }
-        SettingWrite::json(key, &roles)
+        GROUP_ROLES.set(key, &roles)
     };
 
     let version = state.setting_version(&write.key);

@@ -6,7 +6,7 @@ use crate::Store;
 use crate::auth::Credential;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::backup::project::{INDEX, ProjectBackup, path};
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::PROJECT_BACKUP;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, ReleaseNumber, TenantName};
 use nodectl_model::operation::{Author, Plan, ProjectData};
@@ -87,7 +87,7 @@ async fn restore_does_not_choose_between_a_torn_backup_and_an_older_one() {
     let world = World::new().await;
     for (id, at_ms, is_consistent) in [("aaaa", 1, true), ("bbbb", 2, false)] {
         let backup = ProjectBackup { id: id.into(), at_ms, is_consistent, ..ProjectBackup::default() };
-        let change = SettingChange::json(format!("{INDEX}{}", path(&key("shop"), id)), &backup);
+        let change = PROJECT_BACKUP.set(format!("{INDEX}{}", path(&key("shop"), id)), &backup);
         world.store.apply("test", Action::ChangeSettings(vec![change])).unwrap();
     }
 

@@ -6,8 +6,7 @@ use super::arrival;
 use crate::store::{Store, StoreError};
 use nodectl_base::outbound::{self, names, tls};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::records::ACME_ALLOWANCE;
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::{ACME_ALLOWANCE, ACME_ORDER};
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::ingress::acme_directory;
@@ -197,9 +196,8 @@ async fn record(store: &dyn Store, host: &str, app: AppKey) -> Result<(), Refusa
         };
 
         let changes = vec![
-            SettingChange::json(order_key(host), &order).if_version(0),
-            SettingChange::json(&allowance_key, &full_at_ms)
-                .if_version(state.setting_version(&allowance_key)),
+            ACME_ORDER.set(order_key(host), &order).if_version(0),
+            ACME_ALLOWANCE.set(&allowance_key, &full_at_ms).if_version(state.setting_version(&allowance_key)),
         ];
         match store.propose("acme", Action::ChangeSettings(changes)).await {
             Ok(_) => return Ok(()),

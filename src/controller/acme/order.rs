@@ -16,6 +16,7 @@ use instant_acme::{
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
+use nodectl_model::cluster::records::{ACME_CHALLENGE, ACME_ORDER, CERTIFICATE};
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::dns::challenge_name;
@@ -254,7 +255,7 @@ impl Attempt {
             token: challenge.token.clone(),
             key_authorization: challenge.key_authorization().as_str().to_owned(),
         };
-        self.save(Some(SettingWrite::json(challenge_key(&self.host), &published))).await?;
+        self.save(Some(ACME_CHALLENGE.set(challenge_key(&self.host), &published))).await?;
 
         if challenge.status == ChallengeStatus::Pending {
             tokio::time::sleep(PROPAGATION_DELAY).await;
@@ -306,7 +307,7 @@ impl Attempt {
         }
 
         let writes = vec![
-            SettingWrite::json(acme_key(&self.host), &certificate).with_secret(key),
+            CERTIFICATE.set(acme_key(&self.host), &certificate).with_secret(key),
             SettingWrite::remove(order_key(&self.host)).if_version(self.version),
             SettingWrite::remove(challenge_key(&self.host)),
         ];
@@ -318,7 +319,7 @@ impl Attempt {
     /// Stores the record, atomically with `also`.
     async fn save(&mut self, also: Option<SettingWrite>) -> Result<(), StoreError> {
         let key = order_key(&self.host);
-        let mut write = SettingWrite::json(&key, &self.record).if_version(self.version);
+        let mut write = ACME_ORDER.set(&key, &self.record).if_version(self.version);
         if let Some(secret) = &self.key {
             write = write.with_secret(secret.clone());
         }

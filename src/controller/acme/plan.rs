@@ -201,6 +201,7 @@ fn is_lost(order: OrderProgress) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodectl_model::cluster::records::{ACME_RENEWAL, CERTIFICATE};
     use nodectl_model::cluster::settings::SettingChange;
     use nodectl_model::command::{Action, Command};
     use nodectl_model::ingress::certificates::{RenewalAdvice, manual_key};
@@ -215,7 +216,8 @@ mod tests {
 
     fn state_with(key: String, value: &impl serde::Serialize) -> ClusterState {
         let mut state = ClusterState::default();
-        let action = Action::ChangeSettings(vec![SettingChange::json(key, value)]);
+        let action =
+            Action::ChangeSettings(vec![SettingChange::set(key, serde_json::to_string(value).unwrap())]);
         state.apply(1, &Command::new(state.now, "test", action));
         state
     }
@@ -252,7 +254,7 @@ mod tests {
     fn a_backoff_from_a_clock_that_ran_ahead_does_not_delay_an_order() {
         let mut state = ClusterState::default();
         let backoff = OrderRecord { retry_at_ms: 31 * DAY_MS, ..OrderRecord::default() };
-        let action = Action::ChangeSettings(vec![SettingChange::json(order_key(HOST), &backoff)]);
+        let action = Action::ChangeSettings(vec![ACME_ORDER.set(order_key(HOST), &backoff)]);
         let ahead = nodectl_model::time::Timestamp::from_unix_ms(30 * DAY_MS);
         state.apply(1, &Command::new(ahead, "test", action));
         assert_eq!(first_order_day(&state), Some(0));
@@ -264,7 +266,7 @@ mod tests {
             let mut state = state_with(acme_key(HOST), &ninety_days(HOST, Some("ca")));
             let advice =
                 RenewalAdvice { certificate_version, renew_at_ms: 10 * DAY_MS, ..Default::default() };
-            let action = Action::ChangeSettings(vec![SettingChange::json(renewal_key(HOST), &advice)]);
+            let action = Action::ChangeSettings(vec![ACME_RENEWAL.set(renewal_key(HOST), &advice)]);
             state.apply(2, &Command::new(state.now, "test", action));
             assert_eq!(first_order_day(&state), Some(day));
         }
@@ -348,8 +350,7 @@ mod tests {
             Plan { order: vec!["*.example.com".into()], cleanup: vec![] }
         );
 
-        let change =
-            SettingChange::json(acme_key("*.example.com"), &ninety_days("*.example.com", Some("ca")));
+        let change = CERTIFICATE.set(acme_key("*.example.com"), &ninety_days("*.example.com", Some("ca")));
         state.apply(2, &Command::new(state.now, "test", Action::ChangeSettings(vec![change])));
         let Plan { order, cleanup } = plan(&state, &wildcard, "ca", 0);
         assert_eq!((order.len(), cleanup.len(), &cleanup[0].key), (0, 1, &acme_key(HOST)));
@@ -364,14 +365,12 @@ mod tests {
         assert_eq!(world.deploy("shop", spec, false).result, None);
 
         let issued = |host: &str, app: &str| {
-            SettingChange::json(
-                acme_key(host),
-                &Certificate { app: Some(key(app)), ..ninety_days(host, Some("ca")) },
-            )
+            CERTIFICATE
+                .set(acme_key(host), &Certificate { app: Some(key(app)), ..ninety_days(host, Some("ca")) })
         };
         let ordered = |host: &str, rejections| {
             let order = OrderRecord { app: Some(key("shop")), rejections, ..OrderRecord::default() };
-            SettingChange::json(order_key(host), &order)
+            ACME_ORDER.set(order_key(host), &order)
         };
         let changes = vec![
             issued("a.test", "shop"),

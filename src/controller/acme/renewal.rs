@@ -11,7 +11,6 @@ use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::cluster::records::ACME_RENEWAL;
-use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::acme_directory;
 use nodectl_model::ingress::certificates::{Certificate, RenewalAdvice, acme_key, renewal_key};
 use nodectl_model::ingress::options::IngressOption;
@@ -90,7 +89,7 @@ async fn refresh(
     if let Some(mut advice) = advise(previous.as_ref(), version, window_ms, now_ms, clock::random_u64()) {
         advice.explanation_url = info.explanation_url.filter(|url| url.len() <= EXPLANATION_BYTES_MAX);
         tracing::info!(host, advice.renew_at_ms, "the CA suggested a renewal time");
-        issuer.write(vec![SettingWrite::json(renewal_key(host), &advice)]).await?;
+        issuer.write(vec![ACME_RENEWAL.set(renewal_key(host), &advice)]).await?;
     }
 
     Ok(retry_after.unwrap_or(DEFAULT_INTERVAL).clamp(INTERVAL_MIN, INTERVAL_MAX))

@@ -10,7 +10,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::address::{Assignment, EVER_USED, FloatingAddress, NodeReply, NodeRequest};
 use nodectl_model::cluster::members::Timing;
 use nodectl_model::cluster::node::{Node, NodeStatus};
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::ADDRESS;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::NodeId;
@@ -209,7 +209,7 @@ impl Leader {
         tracing::info!(address = %target, "{message}");
 
         let new = FloatingAddress { holder: choice.holder, problem: choice.problem, ..old.clone() };
-        let change = SettingChange::json(new.key(), &new).if_version(state.setting_version(&new.key()));
+        let change = ADDRESS.set(new.key(), &new).if_version(state.setting_version(&new.key()));
         let notice =
             Notice { kind: EventKind::NodeChanged, app: None, target, node: new.holder, message, fact: None };
         let action = Action::Record { changes: vec![change], notices: vec![notice] };

@@ -76,9 +76,8 @@ mod tests {
     use super::*;
     use crate::alert::outbox::Outbox;
     use crate::alert::receiver::Receiver;
-    use crate::alert::records::receiver_key;
+    use crate::alert::records::{RECEIVER, receiver_key};
     use nodectl_model::app::{AppSpec, ProcessSpec};
-    use nodectl_model::cluster::settings::SettingChange;
     use nodectl_model::ids::ProcessName;
     use nodectl_model::resources::Resources;
     use nodectl_scheduler::testing::World;
@@ -103,7 +102,7 @@ mod tests {
             [("chat", true, vec![]), ("pager", false, vec![]), ("red", true, vec!["red".into()])]
         {
             let receiver = Receiver { deploys, teams, critical_only: true, ..Receiver::default() };
-            world.act(Action::ChangeSettings(vec![SettingChange::json(receiver_key(name), &receiver)]));
+            world.act(Action::ChangeSettings(vec![RECEIVER.set(receiver_key(name), &receiver)]));
         }
         deploy(&mut world, "shop");
 

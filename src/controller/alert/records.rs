@@ -26,12 +26,12 @@ const DETAILS_BYTES_MAX: usize = 2000;
 
 nodectl_model::records! {
     kept {
-        RECEIVER: Receiver = RECEIVERS;
-        SILENCE: Silence = SILENCES;
+        pub RECEIVER: Receiver = RECEIVERS;
+        pub SILENCE: Silence = SILENCES;
         TENANT_RECEIVER: Receiver = ALERT_RECEIVERS;
     }
     replaceable {
-        ALERT: Alert = ALERTS;
+        pub ALERT: Alert = ALERTS;
     }
 }
 
@@ -150,7 +150,7 @@ impl Alert {
 
     /// Stores it, unless the stored record has changed since it was read.
     pub(super) fn write(&self) -> SettingChange {
-        SettingChange::json(format!("{ALERTS}{}", self.id), self).if_version(self.version)
+        ALERT.set(format!("{ALERTS}{}", self.id), self).if_version(self.version)
     }
 
     /// The event for a transition such as "firing" or "resolved".

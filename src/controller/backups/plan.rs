@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 /// Spares the store at midnight. Restores may exceed it, since an app waits for them.
 const JOBS: Limits = Limits { per_tenant: 8, total: 24, reserve: 2 };
-static DISCOVERY: Record<Discovery> = Record::new(DISCOVERY_KEY);
+pub(super) static DISCOVERY: Record<Discovery> = Record::new(DISCOVERY_KEY);
 
 /// Bounds the memory and the disk space that jobs take on a node.
 pub const JOBS_PER_NODE: Limits = Limits { per_tenant: 2, total: 6, reserve: 2 };

@@ -2,7 +2,7 @@
 
 use super::Outcome;
 use super::operation::{Operation, Task};
-use super::plan::{DISCOVERY_KEY, Discovery, Job, Work, goes_alone};
+use super::plan::{DISCOVERY, DISCOVERY_KEY, Discovery, Job, Work, goes_alone};
 use super::retention::{expendable, keep_superseded_state, shrinkages};
 use crate::alert::records::plain_text;
 use nodectl_model::ClusterState;
@@ -149,7 +149,7 @@ impl Ending<'_> {
             }
             Err(_) => discovery.failure = Some(self.failure(discovery.failure.as_ref())),
         }
-        self.decision.changes.push(SettingChange::json(DISCOVERY_KEY, &discovery));
+        self.decision.changes.push(DISCOVERY.set(DISCOVERY_KEY, &discovery));
     }
 
     fn update_repository(&mut self, position: usize, outcome: &Outcome) {

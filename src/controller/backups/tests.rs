@@ -17,6 +17,7 @@ use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{STORE_KEY, Store, Subject};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
@@ -65,7 +66,7 @@ impl Cluster {
             set_at_ms: world.now.unix_ms,
             ..Store::default()
         };
-        world.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &store)]));
+        world.act(Action::ChangeSettings(vec![BACKUP_STORE.set(STORE_KEY, &store)]));
 
         let mut cluster = Self {
             world,

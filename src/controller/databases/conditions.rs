@@ -1,6 +1,7 @@
 //! Records what the members report beside their roles: the progress of settings, full disks and shortages. Pure.
 
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::{DATABASE_FULL_MEMBERS, DATABASE_SHORTAGES};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::database::failover::Inputs;
@@ -21,7 +22,7 @@ fn plan_shortages(state: &ClusterState, database: &Database, inputs: &Inputs) ->
     let known = state.database_shortages(database);
     let current = usage::shortages(database.slots(), &inputs.reports, &known);
     let key = format!("{SHORTAGES_PREFIX}{}", database.id);
-    (current != known).then(|| record(database, SettingChange::json(key, &current), []))
+    (current != known).then(|| record(database, DATABASE_SHORTAGES.set(key, &current), []))
 }
 
 fn plan_full_disks(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {
@@ -39,7 +40,7 @@ fn plan_full_disks(state: &ClusterState, database: &Database, inputs: &Inputs) -
         .chain(freed.map(|slot| {
             (format!("the disk of member {slot} has free space again"), Fact::MemberDiskFreed { slot: *slot })
         }));
-    Some(record(database, SettingChange::json(format!("{FULL_PREFIX}{}", database.id), &full), events))
+    Some(record(database, DATABASE_FULL_MEMBERS.set(format!("{FULL_PREFIX}{}", database.id), &full), events))
 }
 
 fn plan_parameters(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {

@@ -219,7 +219,7 @@ impl Publisher<'_> {
 
     /// Returns the new version.
     async fn save(&self, name: &str, record: &NameRecord, version: u64) -> Result<u64, StoreError> {
-        write(self.raft, vec![SettingChange::json(name_key(name), record).if_version(version)]).await?;
+        write(self.raft, vec![DNS_NAME.set(name_key(name), record).if_version(version)]).await?;
         Ok(self.stored(name).1)
     }
 }

@@ -6,6 +6,7 @@ use crate::services;
 use crate::store::StoreError;
 use crate::vault::Vault;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::DNS_CHALLENGE;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::dns::records::{CHALLENGES, ChallengeRecord};
@@ -40,7 +41,7 @@ pub(crate) async fn find_alias(
 
 /// Records a challenge, so that it is removed even if this leader fails while it publishes it.
 pub(crate) async fn record(raft: &Handle, text: &str, challenge: &ChallengeRecord) -> Result<(), StoreError> {
-    write(raft, vec![SettingChange::json(format!("{CHALLENGES}{text}"), challenge)]).await
+    write(raft, vec![DNS_CHALLENGE.set(format!("{CHALLENGES}{text}"), challenge)]).await
 }
 
 /// Adds a recorded challenge to the zone, and waits until a CA can see it.

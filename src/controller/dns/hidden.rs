@@ -9,7 +9,6 @@ use nodectl_base::rest;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::DNS_NAME;
 use nodectl_model::cluster::services::Service;
-use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::dns::PROVIDER;
 use nodectl_model::dns::records::{NameRecord, name_key};
 use nodectl_raft::Handle;
@@ -88,7 +87,7 @@ async fn hand_over_hidden(
 
     for batch in hidden.chunks(HOSTS_PER_COMMAND) {
         tracing::info!(hosts = ?batch, "other records hide these hosts from the wildcard");
-        let add = |host: &String| SettingChange::json(name_key(host), &NameRecord::default()).if_version(0);
+        let add = |host: &String| DNS_NAME.set(name_key(host), &NameRecord::default()).if_version(0);
         if write(raft, batch.iter().map(add).collect()).await.is_err() {
             return false;
         }

@@ -8,8 +8,8 @@ use crate::store::StoreError;
 use crate::vault::Vault;
 use nodectl_base::rest;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::DNS_DELIVERY;
 use nodectl_model::cluster::services::Service;
-use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::dns::NOTIFY;
 use nodectl_model::dns::records::{DELIVERY, Delivery};
 use nodectl_model::ids::NodeId;
@@ -141,5 +141,5 @@ async fn send(vault: &Vault, state: &ClusterState, body: &serde_json::Value) -> 
 }
 
 async fn save(raft: &Handle, delivery: &Delivery) -> Result<(), StoreError> {
-    write(raft, vec![SettingChange::json(DELIVERY, delivery)]).await
+    write(raft, vec![DNS_DELIVERY.set(DELIVERY, delivery)]).await
 }

@@ -21,8 +21,8 @@ pub(super) const PREFIX: &str = "oci/";
 
 nodectl_model::records! {
     kept {
-        pub(super) CONTENT: Record = PREFIX, where |name| !name.contains("@tag/");
-        TAG: Tag = PREFIX, where |name| name.contains("@tag/");
+        pub CONTENT: Record = PREFIX, where |name| !name.contains("@tag/");
+        pub TAG: Tag = PREFIX, where |name| name.contains("@tag/");
     }
 }
 

@@ -197,7 +197,10 @@ mod tests {
     }
 
     fn store(state: &mut ClusterState, kind: Kind, id: &str, value: &impl serde::Serialize) {
-        let action = Action::ChangeSettings(vec![SettingChange::json(charts().key(kind, id), value)]);
+        let action = Action::ChangeSettings(vec![SettingChange::set(
+            charts().key(kind, id),
+            serde_json::to_string(value).unwrap(),
+        )]);
         state.apply(state.index + 1, &Command::new(state.now, "test", action)).0.into_result().unwrap();
     }
 

@@ -52,7 +52,7 @@ impl Condition {
     /// The change that must be in the same command as the deploy.
     pub fn record(self, state: &ClusterState, key: &AppKey) -> SettingChange {
         let began_at_index = self.began_at_index.min(state.index);
-        SettingChange::json(record_key(key), &began_at_index)
+        DEPLOY_BEGAN.set(record_key(key), &began_at_index)
     }
 
     fn began_after(self, state: &ClusterState, other: &Deployment) -> bool {

@@ -190,7 +190,7 @@ impl ClusterState {
             message,
             fact: None,
         });
-        (SettingChange::json(key(instance.id), &run.abridged()), notice)
+        (UPTEST.set(key(instance.id), &run.abridged()), notice)
     }
 
     /// The changes that drop the records of stopped instances.

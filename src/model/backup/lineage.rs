@@ -91,7 +91,7 @@ impl Lineage {
     }
 
     pub fn write<S>(&self) -> SettingChange<S> {
-        SettingChange::json(LINEAGE_KEY, self)
+        BACKUP_LINEAGE.set(LINEAGE_KEY, self)
     }
 }
 

@@ -151,7 +151,7 @@ mod tests {
         let mut state = ClusterState::default();
         state
             .change_settings(&[
-                SettingChange::json("project/backup/default/shop/a", &backup),
+                PROJECT_BACKUP.set("project/backup/default/shop/a", &backup),
                 SettingChange::set("project/backup-content/default/shop/a/0000", ""),
             ])
             .unwrap();

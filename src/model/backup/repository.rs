@@ -182,7 +182,7 @@ fn is_zero(number: &u64) -> bool {
 impl Repository {
     /// Stores the status, unless it has changed since it was read.
     pub fn write(&self) -> SettingChange {
-        SettingChange::json(format!("{REPOSITORIES}{}", self.path), self).if_version(self.version)
+        BACKUP_REPOSITORY.set(format!("{REPOSITORIES}{}", self.path), self).if_version(self.version)
     }
 }
 
@@ -281,7 +281,7 @@ impl ClusterState {
         for (number, page) in backups.chunks(BACKUPS_PER_PAGE).enumerate() {
             let stored = self.readable(&BACKUP_CATALOGUE, &key(number));
             if stored.as_deref() != Some(page) {
-                changes.push(SettingChange::json(key(number), &page));
+                changes.push(BACKUP_CATALOGUE.set(key(number), &page.to_vec()));
             }
         }
 

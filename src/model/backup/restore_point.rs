@@ -109,7 +109,7 @@ impl RestorePoint {
     }
 
     pub fn write(&self, app: &AppKey) -> SettingChange {
-        SettingChange::json(key(app, &self.id), self)
+        RESTORE_POINT.set(key(app, &self.id), self)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The address of the backup store, its credentials, and the defaults for every repository.
 
 use crate::app::secret::SecretValue;
+use crate::cluster::records::BACKUP_STORE;
 use crate::cluster::settings::SettingWrite;
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -130,7 +131,7 @@ impl Store {
 
     pub fn write(&self, credentials: &Credentials) -> SettingWrite {
         let store = Self { uses_machine_role: credentials.uses_machine_role, ..self.clone() };
-        SettingWrite::json(STORE_KEY, &store).with_secret(credentials.to_secret())
+        BACKUP_STORE.set(STORE_KEY, &store).with_secret(credentials.to_secret())
     }
 }
 

@@ -26,6 +26,7 @@ use crate::tenant::change::TenantChange;
 use crate::tenant::{self, network, quota, self_service};
 use crate::time::Timestamp;
 use crate::{ClusterState, address, backup, database, dns, edge, sign_in, stack, task};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 
@@ -69,7 +70,7 @@ records! {
         pub JOB_RUN: job::Run = "job/", where |name| name.starts_with("active/");
         pub JOB_STATE: job::JobState = job::STATE_PREFIX;
         pub(super) KEY_ROTATION: super::keys::key_rotation::KeyRotation = super::keys::key_rotation::RECORD;
-        pub(crate) MAINTENANCE: controls::AppMaintenance = controls::MAINTENANCE_RECORDS;
+        pub MAINTENANCE: controls::AppMaintenance = controls::MAINTENANCE_RECORDS;
         pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
             where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
         pub OPERATION: crate::operation::Stored = crate::operation::ACTIVE;
@@ -168,6 +169,16 @@ impl<T: DeserializeOwned> Record<T> {
     pub const fn only(mut self, filter: fn(&str) -> bool) -> Self {
         self.keys.filter = filter;
         self
+    }
+}
+
+impl<T: Serialize> Record<T> {
+    /// The change that stores `value` at `key`.
+    ///
+    /// # Panics
+    /// `value` has no JSON form, such as a map whose keys are not strings.
+    pub fn set<S>(&self, key: impl Into<String>, value: &T) -> SettingChange<S> {
+        SettingChange::set(key, serde_json::to_string(value).expect("records serialize to JSON"))
     }
 }
 

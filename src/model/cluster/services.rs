@@ -243,7 +243,7 @@ impl ClusterState {
 
         let last_success_ms = if error.is_none() { Some(now_ms) } else { known.last_success_ms };
         let record = Record { service: service.clone(), version, health: Health { error, last_success_ms } };
-        is_needed.then(|| SettingChange::json(key, &record))
+        is_needed.then(|| SERVICE_HEALTH.set(key, &record))
     }
 
     /// The removals of the records whose service has changed or gone.

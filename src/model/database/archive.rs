@@ -71,7 +71,7 @@ impl Archive {
     pub fn write(&self, state: &ClusterState, database: &Database) -> SettingChange {
         let key = Self::key(database);
         let version = state.setting_version(&key);
-        SettingChange::json(key, self).if_version(version)
+        DATABASE_ARCHIVE.set(key, self).if_version(version)
     }
 
     /// Whether the WAL that is being archived has no base backup to start from.

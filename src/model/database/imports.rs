@@ -15,7 +15,7 @@ const COPIES_KEPT: usize = 2;
 
 /// The change that records `previous` as the data that an import into `replaced` has left.
 pub fn record(previous: &Database, replaced: &AppKey) -> SettingChange {
-    SettingChange::json(format!("{PREFIX}{}", previous.id), &replaced.app)
+    DATABASE_IMPORTED_OVER.set(format!("{PREFIX}{}", previous.id), &replaced.app)
 }
 
 impl ClusterState {

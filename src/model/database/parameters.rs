@@ -228,7 +228,7 @@ impl Parameters {
     pub fn write(&self, state: &ClusterState, database: &Database) -> SettingChange {
         let key = format!("{PREFIX}{}", database.id);
         let version = state.setting_version(&key);
-        SettingChange::json(key, self).if_version(version)
+        DATABASE_PARAMETERS.set(key, self).if_version(version)
     }
 }
 

@@ -30,7 +30,7 @@ pub struct Rehearsal {
 
 impl Rehearsal {
     pub fn write(&self, deployment: &Deployment) -> SettingChange {
-        SettingChange::json(format!("{PREFIX}{}", deployment.id.0), self)
+        DATABASE_REHEARSAL.set(format!("{PREFIX}{}", deployment.id.0), self)
     }
 }
 

@@ -7,7 +7,7 @@ use crate::ClusterState;
 use crate::app::config::check_variable;
 use crate::apply::Effects;
 use crate::audit::{AuditBatch, AuditEntry};
-use crate::cluster::records::RECENT_REQUESTS;
+use crate::cluster::records::{DEPENDENCY_REQUEST, RECENT_REQUESTS};
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply, Touched};
 use crate::event::EventKind;
@@ -246,7 +246,7 @@ impl ClusterState {
         }
 
         recent.push((addressee.clone(), self.now));
-        self.change_settings(&[SettingChange::json(setting, &recent)]).map(drop)
+        self.change_settings(&[RECENT_REQUESTS.set(setting, &recent)]).map(drop)
     }
 
     fn withdraw_requests(&mut self, fx: &mut Effects<'_>, key: &RequestKey) -> Result<Reply, Rejection> {
@@ -385,7 +385,7 @@ impl ClusterState {
         new: Option<&Request>,
     ) -> Result<(), Rejection> {
         self.change_settings(&[match new {
-            Some(request) => SettingChange::json(key.setting(), request),
+            Some(request) => DEPENDENCY_REQUEST.set(key.setting(), request),
             None => SettingChange::remove(key.setting()),
         }])?;
         self.drop_versions(

@@ -32,7 +32,7 @@ pub use plan::{
     CopyProgress, DatabaseImport, DatabasePassword, DatabaseReplacement, DatabaseRestore, NodeLeave,
     NodeRestart, Plan, ProjectData,
 };
-pub use records::{ACTIVE, Cancellation, DATA, FINISHED, START_KEY};
+pub use records::{ACTIVE, CANCELLATION, Cancellation, DATA, FINISHED, START_KEY};
 pub use step::Step;
 pub use subjects::{Aspect, NodeMode, Subject};
 pub use suspension::Place;

@@ -24,7 +24,7 @@ const KEPT_MAX: usize = 50;
 /// A large input is stored before its operation, with a few commands.
 const STAGING_TIME: Duration = Duration::from_mins(5);
 
-static CANCELLATION: Record<Cancellation> = Record::new(DATA);
+pub static CANCELLATION: Record<Cancellation> = Record::new(DATA);
 
 /// A request to cancel. It has its own key, because only the leader writes an advancing operation's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

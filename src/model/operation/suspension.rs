@@ -7,7 +7,7 @@ use super::DATA;
 use crate::ClusterState;
 use crate::apply::Effects;
 use crate::cluster::records::Record;
-use crate::cluster::settings::{Setting, SettingChange};
+use crate::cluster::settings::Setting;
 use crate::command::{Action, Rejection, Reply};
 use crate::ids::{AppKey, AppName, InstanceId, NodeId, ProcessName, TenantName};
 use crate::instance::{Desired, Phase};
@@ -111,7 +111,7 @@ impl ClusterState {
                 places: self.occupied_places(app),
                 last_instance: InstanceId(self.next_instance),
             };
-            self.change_settings(&[SettingChange::json(key(operation, app), &suspension)])?;
+            self.change_settings(&[SUSPENSION.set(key(operation, app), &suspension)])?;
         }
         self.set_stopped(fx, app, suspended)
     }

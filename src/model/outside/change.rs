@@ -4,7 +4,7 @@ use super::{Declaration, OutsideService, RECORDS, Route, Server, guard, record_k
 use crate::ClusterState;
 use crate::app::secret::named;
 use crate::app::{AppSpec, RouteSpec};
-use crate::cluster::records::OUTSIDE_SERVICE;
+use crate::cluster::records::{OUTSIDE_SERVICE, OUTSIDE_STATUS};
 use crate::cluster::settings::SettingChange;
 use crate::command::Rejection;
 use crate::ids::AppKey;
@@ -61,8 +61,8 @@ impl ClusterState {
         };
         let version = self.setting_version(&record);
         Ok(vec![
-            SettingChange::json(record, &service).if_version(version),
-            SettingChange::json(status_key(key), &status),
+            OUTSIDE_SERVICE.set(record, &service).if_version(version),
+            OUTSIDE_STATUS.set(status_key(key), &status),
         ])
     }
 

@@ -317,6 +317,6 @@ impl ClusterState {
     fn write_stack(&self, stack: &Stack) -> SettingChange {
         let key = stack.id.key(RECORDS);
         let version = self.setting_version(&key);
-        SettingChange::json(key, stack).if_version(version)
+        STACK.set(key, stack).if_version(version)
     }
 }

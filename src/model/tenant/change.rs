@@ -8,6 +8,7 @@ use super::{PREFIX, Tenant};
 use crate::ClusterState;
 use crate::apply::Effects;
 use crate::cluster::features::LEVEL_2;
+use crate::cluster::records::TENANT;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Action, Rejection, Reply};
 use crate::event::EventKind;
@@ -200,5 +201,5 @@ impl ClusterState {
 }
 
 fn record(name: &TenantName, tenant: &Tenant) -> SettingChange {
-    SettingChange::json(format!("{PREFIX}{name}"), tenant)
+    TENANT.set(format!("{PREFIX}{name}"), tenant)
 }

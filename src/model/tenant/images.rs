@@ -111,7 +111,7 @@ impl ClusterState {
             unused.map(|(digest, _)| SettingChange::remove(format!("{prefix}{digest}"))).collect();
         if current.contains(&image.digest) {
             let unnamed = Unnamed { former_name: name.to_owned(), bytes: image.counted_bytes() };
-            changes.push(SettingChange::json(format!("{prefix}{}", image.digest), &unnamed));
+            changes.push(UNNAMED_IMAGE.set(format!("{prefix}{}", image.digest), &unnamed));
         }
 
         // Removing an image must work even if the settings are full.

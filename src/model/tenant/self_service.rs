@@ -188,7 +188,7 @@ impl ClusterState {
 
         let mut changes: Vec<SettingChange> =
             oldest.take(1).map(|(old, _)| SettingChange::remove(format!("{REMOVED}{old}"))).collect();
-        changes.push(SettingChange::json(format!("{REMOVED}{name}"), &creator));
+        changes.push(REMOVED_TENANT.set(format!("{REMOVED}{name}"), &creator));
         // Removing a tenant must work even if the settings are full.
         let _ = self.change_settings(&changes);
     }

@@ -77,7 +77,7 @@ impl ClusterState {
         let known = self.measured_bytes(record);
         let measurement = Measurement { created_at_ms: record.created_at.unix_ms, bytes };
         (known.abs_diff(bytes) >= VOLUME_BYTES_MIN.max(known / CHANGE_DIVISOR))
-            .then(|| SettingChange::json(measurement_key(&record.key), &measurement))
+            .then(|| VOLUME_SIZE.set(measurement_key(&record.key), &measurement))
     }
 
     /// The removals of measurements whose volume or quota is gone.

@@ -170,7 +170,7 @@ impl Operation {
     }
 
     pub fn write(&self) -> SettingChange {
-        SettingChange::json(format!("{OPERATIONS}{}", self.id), self).if_version(self.version)
+        OPERATION.set(format!("{OPERATIONS}{}", self.id), self).if_version(self.version)
     }
 
     pub fn removal(&self) -> SettingChange {

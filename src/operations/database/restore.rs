@@ -7,7 +7,7 @@ use crate::effect::{DatabaseEffect, NewDatabase, Sql, TemporaryRoles};
 use crate::{Effect, Error};
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::DATABASE_REGROWTH;
 use nodectl_model::command::Action;
 use nodectl_model::database::admin::LogicalDatabase;
 use nodectl_model::database::manifest::Size;
@@ -105,7 +105,7 @@ pub(super) fn keep_members(
 ) -> Result<(), Error> {
     let Ok(previous) = database_of(attempt, &plan.target, &plan.source_id) else { return Ok(()) };
     let Some(members) = missing_members(&attempt.state, plan, &previous, restored) else { return Ok(()) };
-    let record = SettingChange::json(format!("{REGROWTH_PREFIX}{}", restored.id), &members);
+    let record = DATABASE_REGROWTH.set(format!("{REGROWTH_PREFIX}{}", restored.id), &members);
     attempt.propose(Action::ChangeSettings(vec![record]))
 }
 

@@ -5,7 +5,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::job::JobSpec;
 use nodectl_model::app::job::schedule::Schedule;
 use nodectl_model::app::secret::VALUE_BYTES_MAX;
-use nodectl_model::cluster::records::JOB_RUN;
+use nodectl_model::cluster::records::{JOB_HEALTH, JOB_RUN, JOB_STATE};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Fact, Notice};
@@ -193,7 +193,7 @@ impl<'a> Draft<'a> {
         if self.health != *old_health {
             changes.push(match self.health == Health::default() {
                 true => SettingChange::remove(key.setting(HEALTH_PREFIX)),
-                false => SettingChange::json(key.setting(HEALTH_PREFIX), &self.health),
+                false => JOB_HEALTH.set(key.setting(HEALTH_PREFIX), &self.health),
             });
         }
 
@@ -210,7 +210,7 @@ impl<'a> Draft<'a> {
             true if version == 0 => return None,
             true => SettingChange::remove(path),
             false if changes.is_empty() && self.record == *old_record => return None,
-            false => SettingChange::json(path, &self.record),
+            false => JOB_STATE.set(path, &self.record),
         };
         changes.push(guard.if_version(version));
 
@@ -358,7 +358,7 @@ fn write_run(key: &JobKey, prefix: &str, run: &Run) -> SettingChange {
         _ => {
             let mut run = run.clone();
             run.tasks.iter_mut().for_each(|task| task.message.clear());
-            SettingChange::json(path, &run)
+            JOB_RUN.set(path, &run)
         }
     }
 }

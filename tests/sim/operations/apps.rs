@@ -6,7 +6,7 @@ use nodectl_model::app::AppSpec;
 use nodectl_model::app::edit::Basis;
 use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretId};
 use nodectl_model::backup::{STORE_KEY, Store};
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::command::{Action, Command};
 use nodectl_model::database::{Change, Database, Engine, Origin};
 use nodectl_model::ids::{AppKey, Digest};
@@ -30,7 +30,7 @@ impl Operations {
         let store = Store { url: "/store".into(), is_on: true, ..Store::default() };
         let key = DataKey { id: 1, wrapped: ciphertext(""), made_at: cluster.time() };
         for action in [
-            Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &store)]),
+            Action::ChangeSettings(vec![BACKUP_STORE.set(STORE_KEY, &store)]),
             Action::AddDataKey { key, replaces: 0 },
         ] {
             self.commit(cluster, &Proposer::User, action).unwrap();

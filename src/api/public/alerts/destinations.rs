@@ -5,7 +5,7 @@ use nodectl_controller::alert::destination::{self, Destination};
 use nodectl_controller::alert::is_blocked;
 use nodectl_controller::alert::records::Records;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::DESTINATION_LIST;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::tenant::self_service::ALERT_DESTINATIONS;
@@ -54,7 +54,8 @@ impl Api {
         destination: String,
         outcome: &str,
     ) -> Result<v1::AlertDestinationChange, Fault> {
-        let change = SettingChange::json(ALERT_DESTINATIONS, &list)
+        let change = DESTINATION_LIST
+            .set(ALERT_DESTINATIONS, &list.to_vec())
             .if_version(state.setting_version(ALERT_DESTINATIONS));
         let message = format!("destination {destination} for the alerts of tenants {outcome}");
         let notice = Notice {

@@ -4,7 +4,7 @@
 
 use crate::{Api, Fault, auth};
 use nodectl_controller::alert::receiver::{Endpoint, Kind, Receiver, SmtpTls};
-use nodectl_controller::alert::records::{Records, receiver_key};
+use nodectl_controller::alert::records::{RECEIVER, Records, receiver_key};
 use nodectl_controller::alert::{BLOCKED, destination, is_blocked, send_test};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::services::Service;
@@ -74,7 +74,7 @@ impl Api {
         }
 
         let write =
-            SettingWrite::json(receiver_key(&name.qualified()), &receiver).with_secret(endpoint.to_secret());
+            RECEIVER.set(receiver_key(&name.qualified()), &receiver).with_secret(endpoint.to_secret());
         Ok((write, to_wire(&written, &receiver)))
     }
 

@@ -5,7 +5,7 @@ use crate::public::scope::Scope;
 use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_base::clock;
-use nodectl_controller::alert::records::{Alert, RECEIVERS, Records, SILENCES, Silence};
+use nodectl_controller::alert::records::{Alert, RECEIVERS, Records, SILENCE, SILENCES, Silence};
 use nodectl_controller::alert::rule_names;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{APP_RULES, AUTHENTICATOR_MISSING, WORKER_ERRORS};
@@ -78,7 +78,7 @@ impl Api {
             silence.created_by,
             Span(Duration::from_millis(duration_ms))
         );
-        let changes = vec![SettingChange::json(format!("{SILENCES}{id}"), &silence).if_version(0)];
+        let changes = vec![SILENCE.set(format!("{SILENCES}{id}"), &silence).if_version(0)];
         let action = Action::Record { changes, notices: vec![silence.notice(&id, &description)] };
         self.store.propose(&silence.created_by, action).await?;
 

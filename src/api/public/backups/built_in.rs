@@ -8,6 +8,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::backup::{Store, earlier, source};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::gate::set_rehearsal;
+use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_proto::v1;
 
@@ -74,7 +75,8 @@ impl Api {
         }
         let id = earlier::source_id(&access.store.id());
         Ok(vec![
-            SettingWrite::json(source::store_key(&id), &access.store)
+            BACKUP_STORE
+                .set(source::store_key(&id), &access.store)
                 .with_secret(access.credentials.to_secret()),
             SettingWrite::set(source::password_key(&id), "").with_secret(access.password.clone()),
         ])

@@ -8,6 +8,7 @@ use nodectl_controller::archive::catalogue;
 use nodectl_controller::backups::{Access, read_snapshot};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Backup, Repository, Store, source};
+use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
@@ -47,7 +48,8 @@ impl Api {
 
         let id = format!("{:016x}", clock::random_u64());
         let writes = vec![
-            SettingWrite::json(source::store_key(&id), &access.store)
+            BACKUP_STORE
+                .set(source::store_key(&id), &access.store)
                 .with_secret(access.credentials.to_secret()),
             SettingWrite::set(source::password_key(&id), "").with_secret(access.password.clone()),
         ];

@@ -2,7 +2,7 @@
 
 use crate::{Api, Fault, auth};
 use nodectl_model::app::priority::{LIMITS, MAX};
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::PRIORITY_LIMIT;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_proto::v1;
@@ -38,7 +38,7 @@ impl v1::priorities_server::Priorities for Api {
             message: format!("priority limit of tenant {tenant} set to {limit}"),
             fact: None,
         };
-        let changes = vec![SettingChange::json(format!("{LIMITS}{tenant}"), &limit)];
+        let changes = vec![PRIORITY_LIMIT.set(format!("{LIMITS}{tenant}"), &limit)];
         self.store
             .propose(&self.by(), Action::Record { changes, notices: vec![notice] })
             .await

@@ -1,7 +1,6 @@
 //! Rebalancing on request, and its policy.
 
 use crate::{Api, Fault};
-use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_proto::v1;
 use nodectl_scheduler::rebalance::{self, POLICY, Policy};
@@ -64,8 +63,7 @@ impl v1::rebalancer_server::Rebalancer for Api {
         }
 
         if change != v1::RebalancePolicy::default() {
-            let write =
-                SettingChange::json(Policy::SETTING, &new).if_version(state.setting_version(Policy::SETTING));
+            let write = POLICY.set(Policy::SETTING, &new).if_version(state.setting_version(Policy::SETTING));
             self.store.propose(&self.by(), Action::ChangeSettings(vec![write])).await.map_err(Fault::from)?;
         }
 

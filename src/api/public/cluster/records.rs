@@ -2,7 +2,7 @@
 
 use crate::{Api, Fault};
 use nodectl_model::backup::project;
-use nodectl_model::cluster::records::Unreadable;
+use nodectl_model::cluster::records::{TENANT, Unreadable};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
@@ -113,7 +113,7 @@ fn plan_removal(state: &ClusterState, key: &str) -> Vec<SettingChange> {
 
     // A tenant needs a record: its creation time is part of its backups' paths.
     if let Some(name) = key.strip_prefix(tenant::PREFIX).and_then(|name| TenantName::new(name).ok()) {
-        changes.push(SettingChange::json(key, &state.tenant(&name)));
+        changes.push(TENANT.set(key, &state.tenant(&name)));
     }
 
     // Nothing else refers to a project backup's releases and secrets.

@@ -6,6 +6,7 @@ use crate::public::scope::Scope;
 use crate::public::workloads::rollout::deploy::check_not_leaving;
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
+use nodectl_model::cluster::records::MAINTENANCE;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::controls::{AppMaintenance, maintenance_key};
@@ -52,8 +53,7 @@ pub(super) fn plan(
         format!("this replaces the allowed addresses, so {} gets 503 too", describe_networks(&dropped))
     });
 
-    let write =
-        (present.as_ref() != Some(&wanted)).then(|| SettingWrite::json(maintenance_key(app), &wanted));
+    let write = (present.as_ref() != Some(&wanted)).then(|| MAINTENANCE.set(maintenance_key(app), &wanted));
     Ok(Planned {
         writes: Vec::from_iter(write),
         summary: format!("maintenance mode of {app} is on: {}", describe_effect(&wanted)),

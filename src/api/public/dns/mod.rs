@@ -8,7 +8,7 @@ use super::cluster::nodes::find;
 use crate::{Api, Fault};
 use nodectl_controller::dns::{Client, check_notify};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::records::ACME_ORDER;
+use nodectl_model::cluster::records::{ACME_ORDER, DNS_PROVIDER, DNS_WEBHOOK};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::dns::records::DELIVERY;
 use nodectl_model::dns::{NOTIFY, PROVIDER, Provider};
@@ -32,7 +32,7 @@ impl v1::dns_server::Dns for Api {
         if effective.zones.is_empty() {
             effective.zones.extend(IngressOption::Domain.get(&state).map(str::to_owned));
         }
-        let write = SettingWrite::json(PROVIDER, &provider).with_secret(credentials.to_secret());
+        let write = DNS_PROVIDER.set(PROVIDER, &provider).with_secret(credentials.to_secret());
         let client =
             Client::new(effective, credentials).map_err(|error| Fault::Invalid(error.to_string()))?;
         if !skips_check {
@@ -59,7 +59,7 @@ impl v1::dns_server::Dns for Api {
             Box::pin(check_notify(&webhook.ca_pem, &credentials, false)).await.map_err(check_failed)?;
         }
 
-        let write = SettingWrite::json(NOTIFY, &webhook).with_secret(credentials.to_secret());
+        let write = DNS_WEBHOOK.set(NOTIFY, &webhook).with_secret(credentials.to_secret());
         self.change_dns(vec![write, SettingWrite::remove(DELIVERY)]).await
     }
 

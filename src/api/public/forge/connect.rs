@@ -113,7 +113,7 @@ impl Api {
     /// The new version makes the leader deploy the branch. It must follow the one whose options it has kept.
     async fn store_connection(&self, state: &ClusterState, access: &Access) -> Result<(), Fault> {
         let key = setting_key(CONNECTIONS, &access.app);
-        let record = SettingWrite::json(&key, &access.connection).if_version(state.setting_version(&key));
+        let record = CONNECTION.set(&key, &access.connection).if_version(state.setting_version(&key));
         let mut writes = vec![record.with_secret(access.credentials.to_secret())];
         writes.push(SettingWrite::remove(progress_key(&access.app, DELIVERY)));
         self.write_settings(writes).await

@@ -97,9 +97,7 @@ impl Key {
     fn write(&self) -> SettingWrite {
         let (name, sponsor) = (self.name.clone(), self.sponsor.clone());
         match &self.grant {
-            Some(grant) => {
-                SettingWrite::json(self.setting_key(), &Record { name, app: grant.app.clone(), sponsor })
-            }
+            Some(grant) => KEY.set(self.setting_key(), &Record { name, app: grant.app.clone(), sponsor }),
             None => SettingWrite::set(self.setting_key(), name),
         }
     }

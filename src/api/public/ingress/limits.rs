@@ -104,6 +104,7 @@ pub(super) fn duplicate_warning(host: &str, certificate: &Certificate, now_ms: u
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodectl_model::cluster::records::CERTIFICATE;
     use nodectl_model::cluster::settings::SettingChange;
     use nodectl_model::command::{Action, Command};
     use nodectl_model::ingress::certificates::{acme_key, manual_key};
@@ -134,7 +135,7 @@ mod tests {
     }
 
     fn stored(numbers: Range<usize>, earlier_issues_ms: &[u64]) -> Vec<SettingChange> {
-        let change = |host: &String| SettingChange::json(acme_key(host), &issued(host, earlier_issues_ms));
+        let change = |host: &String| CERTIFICATE.set(acme_key(host), &issued(host, earlier_issues_ms));
         hosts(numbers).iter().map(change).collect()
     }
 
@@ -154,7 +155,7 @@ mod tests {
     fn renewals_and_hosts_under_an_uploaded_wildcard_do_not_count() {
         assert!(usage(stored(0..60, &[WEEK_MS]), 0..61).warnings().is_empty());
         let wildcard = Certificate { directory: None, ..issued("*.apps.example.com", &[]) };
-        assert!(usage([SettingChange::json(manual_key("all"), &wildcard)], 0..60).warnings().is_empty());
+        assert!(usage([CERTIFICATE.set(manual_key("all"), &wildcard)], 0..60).warnings().is_empty());
     }
 
     #[test]

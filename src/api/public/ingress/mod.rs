@@ -8,6 +8,7 @@ use super::scope::Scope;
 use crate::{Api, Fault};
 use nodectl_controller::acme_account_url;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::{ACME_ORDER, CERTIFICATE};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::edge::wildcard_for;
 use nodectl_model::ids::TenantName;
@@ -51,10 +52,8 @@ impl v1::ingress_server::Ingress for Api {
             public::validate(&Zeroizing::new(chain_pem), &Zeroizing::new(key_pem), self.store.now());
         let (certificate, key) = validated.map_err(|error| Fault::Invalid(error.to_string()))?;
         let name = certificate_name(if name.is_empty() { &certificate.hosts[0] } else { &name })?;
-        self.write_settings(vec![
-            SettingWrite::json(upload_key(&scope, &name), &certificate).with_secret(key),
-        ])
-        .await?;
+        self.write_settings(vec![CERTIFICATE.set(upload_key(&scope, &name), &certificate).with_secret(key)])
+            .await?;
         Ok(Response::new(self.ingress_report(&self.store.view().state).stored(&name, &certificate)))
     }
 
@@ -184,9 +183,9 @@ impl Api {
         let is_issued = url.is_some() && progress.is_finalized;
         let write = match self.vault()?.open_setting(&state, &key) {
             Ok(private_key) if is_issued => {
-                SettingWrite::json(key, &OrderRecord { url, progress, ..order }).with_secret(private_key)
+                ACME_ORDER.set(key, &OrderRecord { url, progress, ..order }).with_secret(private_key)
             }
-            _ => SettingWrite::json(key, &order),
+            _ => ACME_ORDER.set(key, &order),
         };
         self.write_settings(vec![write]).await?;
         Ok(name)
@@ -267,7 +266,7 @@ mod tests {
             (acme_key("blue.test"), vec!["blue.test"]),
         ] {
             let hosts = hosts.into_iter().map(str::to_owned).collect();
-            let change = SettingChange::json(key, &Certificate { hosts, ..Certificate::default() });
+            let change = CERTIFICATE.set(key, &Certificate { hosts, ..Certificate::default() });
             world.act(Action::ChangeSettings(vec![change])).into_result().unwrap();
         }
         let state = &world.state;

@@ -102,7 +102,7 @@ impl Api {
         let new = new.changed(request.age_ms, request.app_bytes, None)?;
 
         // The tenant's removed apps leave their records until now.
-        let mut writes = vec![SettingWrite::json(key.clone(), &new).if_version(state.setting_version(&key))];
+        let mut writes = vec![APP_RETENTION.set(key.clone(), &new).if_version(state.setting_version(&key))];
         for (other, _) in state.settings_under(APPS) {
             if parse_name(other).is_some_and(|key| key.tenant == scope.tenant && state.app(&key).is_none()) {
                 writes.push(SettingWrite::remove(format!("{APPS}{other}")));
@@ -121,7 +121,7 @@ impl Api {
 
         let old = state.read(&DEFAULT_RETENTION, DEFAULTS)?.unwrap_or_default();
         let new = old.changed(request.age_ms, request.app_bytes, request.node_bytes)?;
-        let write = SettingWrite::json(DEFAULTS, &new).if_version(state.setting_version(DEFAULTS));
+        let write = DEFAULT_RETENTION.set(DEFAULTS, &new).if_version(state.setting_version(DEFAULTS));
         self.write_settings(vec![write]).await?;
         Ok(to_wire(&self.view(false).await?.state, ""))
     }

@@ -60,7 +60,7 @@ impl Api {
         sink.created_ms = continued.map_or(self.store.now().unix_ms, |old| old.created_ms);
 
         let secret = serde_json::to_vec(&endpoint).map_err(|error| Fault::Internal(error.to_string()))?;
-        let write = SettingWrite::json(key, &sink).with_secret(SecretValue::new(secret));
+        let write = SINK.set(key, &sink).with_secret(SecretValue::new(secret));
         self.write_settings(vec![write]).await?;
         Ok(to_wire(sink, Vec::new()))
     }

@@ -64,7 +64,7 @@ impl v1::templates_server::Templates for Api {
         let is_stale = |old: &SettingWrite| writes.iter().all(|new| new.key != old.key);
         let stale: Vec<SettingWrite> = removals(&state, &name).filter(is_stale).collect();
         writes.extend(stale);
-        writes.push(SettingWrite::json(&key, &catalog).if_version(state.setting_version(&key)));
+        writes.push(CATALOG.set(&key, &catalog).if_version(state.setting_version(&key)));
         self.write_settings(writes).await?;
 
         Ok(Response::new(catalog_view(&self.view(false).await?.state, &name, Some(catalog))))
@@ -155,7 +155,7 @@ fn pack(prefix: &str, files: v1::TemplateFiles) -> Result<SettingWrite, Fault> {
     let files = pack_text(&compose, settings.as_deref())?;
     let description = description.chars().take(DESCRIPTION_CHARS_MAX).collect();
     tags.truncate(TAGS_MAX);
-    Ok(SettingWrite::json(format!("{prefix}{name}"), &Entry { description, tags, files }))
+    Ok(ENTRY.set(format!("{prefix}{name}"), &Entry { description, tags, files }))
 }
 
 pub(super) fn pack_text(compose: &str, settings: Option<&str>) -> Result<String, Fault> {

@@ -189,7 +189,7 @@ impl Api {
         let write = if settings == Settings::default() {
             SettingWrite::remove(key)
         } else {
-            SettingWrite::json(key, &settings)
+            UPSTREAM.set(key, &settings)
         };
         self.write_settings(vec![write.if_version(version)]).await?;
 

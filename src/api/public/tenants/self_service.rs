@@ -5,7 +5,7 @@ use super::users::caller_login;
 use crate::auth;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::SELF_SERVICE;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::tenant::change::TenantChange;
@@ -96,7 +96,7 @@ impl Api {
         } else {
             "users may not create tenants".to_owned()
         };
-        let change = SettingChange::json(POLICY, &policy).if_version(state.setting_version(POLICY));
+        let change = SELF_SERVICE.set(POLICY, &policy).if_version(state.setting_version(POLICY));
         let notice = Notice {
             kind: EventKind::AccessChanged,
             app: None,

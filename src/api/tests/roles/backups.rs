@@ -3,7 +3,7 @@
 use super::*;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::{Backup, Repository, STORE_KEY, Store, Subject};
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::ids::AppKey;
 
 /// Records a backup of `billing/APP/data.1`, as if the app had been removed since.
@@ -15,7 +15,7 @@ fn add_backup(world: &World, app: &str) {
 
     let backup = Backup { id: "5f3a09c1".into(), ..Backup::default() };
     let mut changes = state.catalogue_changes(&repository.path, &[backup]);
-    changes.extend([repository.write(), SettingChange::json(STORE_KEY, &store)]);
+    changes.extend([repository.write(), BACKUP_STORE.set(STORE_KEY, &store)]);
     world.apply(Action::ChangeSettings(changes));
 }
 

@@ -11,7 +11,6 @@ use futures_util::future::join_all;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::ACME_ORDER;
-use nodectl_model::cluster::settings::{SettingChange, SettingWrite};
 use nodectl_model::command::Action;
 use nodectl_model::ingress::certificates::{NameLocation, NameTarget, ORDERS, OrderRecord, order_key};
 use std::collections::BTreeMap;
@@ -85,7 +84,7 @@ pub(super) async fn handle_visit(store: &dyn Store, state: &ClusterState, host: 
     let Some(record) = state.acme_order(host).and_then(|record| after_visit(record, now_ms)) else { return };
 
     let key = order_key(host);
-    let change = SettingChange::json(&key, &record).if_version(state.setting_version(&key));
+    let change = ACME_ORDER.set(&key, &record).if_version(state.setting_version(&key));
     match store.propose("acme", Action::ChangeSettings(vec![change])).await {
         Ok(_) => tracing::info!(host, "restarting an order, because its host has a visitor"),
         Err(error) => tracing::debug!(host, %error, "could not restart an order"),
@@ -106,7 +105,7 @@ async fn check(issuer: &Issuer, state: &ClusterState, host: String, record: Orde
     let Some(record) = after_check(record, &location) else { return };
 
     let key = order_key(&host);
-    let write = SettingWrite::json(&key, &record).if_version(state.setting_version(&key));
+    let write = ACME_ORDER.set(&key, &record).if_version(state.setting_version(&key));
     match issuer.write(vec![write]).await {
         Ok(()) => tracing::info!(host, ?location, "restarting an order, because its name has moved"),
         Err(error) => tracing::debug!(host, %error, "could not restart an order"),

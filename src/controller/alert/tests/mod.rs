@@ -10,7 +10,7 @@ mod tenants;
 use super::lifecycle::Tracker;
 use super::outbox::{Notification, Outbox, Outcome};
 use super::receiver::Receiver;
-use super::records::{RECEIVERS, Records, SILENCES, Silence};
+use super::records::{RECEIVER, RECEIVERS, Records, SILENCE, SILENCES, Silence};
 use super::rules::{Certificates, Inputs, Observation, evaluate};
 use crate::usage::{History, RecentRequests, RequestTotals};
 use nodectl_model::cluster::node::NodeStatus;
@@ -82,13 +82,13 @@ impl Cluster {
 
     fn add_receiver(&mut self, name: &str, receiver: Receiver) {
         let interval_ms = if receiver.interval_ms == 0 { HOUR * 1000 } else { receiver.interval_ms };
-        self.set(SettingChange::json(format!("{RECEIVERS}{name}"), &Receiver { interval_ms, ..receiver }));
+        self.set(RECEIVER.set(format!("{RECEIVERS}{name}"), &Receiver { interval_ms, ..receiver }));
     }
 
     fn silence(&mut self, silence: Silence, seconds: u64) {
         let created_ms = self.world.now.unix_ms;
         let silence = Silence { created_ms, ends_ms: created_ms + seconds * 1000, ..silence };
-        self.set(SettingChange::json(format!("{SILENCES}1"), &silence));
+        self.set(SILENCE.set(format!("{SILENCES}1"), &silence));
     }
 
     fn start_deploy(&mut self, app: &str, keys: &str) {

@@ -4,6 +4,7 @@ use super::{Cluster, HOUR, MINUTE, NOTHING};
 use crate::usage::RequestTotals;
 use nodectl_model::app::autoscale::Autoscaled;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::records::{ACME_ORDER, CERTIFICATE};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::ids::{Digest, InstanceId, NodeId, ProcessName};
 use nodectl_model::ingress::certificates::{Certificate, manual_key};
@@ -210,13 +211,13 @@ fn certificate_expiry_alert_escalates_and_resolves_on_replacement() {
         not_after_ms: now_ms + days * 24 * HOUR * 1000,
         ..Certificate::default()
     };
-    cluster.set(SettingChange::json(manual_key("shop"), &certificate("shop.example.com", 15)));
+    cluster.set(CERTIFICATE.set(manual_key("shop"), &certificate("shop.example.com", 15)));
     assert_eq!(cluster.run(23 * HOUR), NOTHING);
     assert_eq!(cluster.run(HOUR + 10 * MINUTE), ["ops firing certificate-expiry shop"]);
 
     cluster.run(12 * 24 * HOUR);
     assert!(cluster.events.last().unwrap().starts_with("certificate-expiry is still firing (critical)"));
-    cluster.set(SettingChange::json(manual_key("all"), &certificate("*.example.com", 90)));
+    cluster.set(CERTIFICATE.set(manual_key("all"), &certificate("*.example.com", 90)));
     assert_eq!(cluster.run(15).last().unwrap(), "ops resolved certificate-expiry shop");
 }
 
@@ -226,12 +227,12 @@ fn a_host_without_its_first_certificate_alerts_until_one_covers_it() {
 
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "[[route]]\nhost = \"shop.example.com\"\ntls = \"auto\"");
-    cluster.set(SettingChange::json(order_key("shop.example.com"), &OrderRecord::default()));
+    cluster.set(ACME_ORDER.set(order_key("shop.example.com"), &OrderRecord::default()));
     let failed = OrderRecord { last_error: Some("too many certificates".into()), ..OrderRecord::default() };
-    cluster.set(SettingChange::json(order_key("unrouted.example.com"), &failed));
+    cluster.set(ACME_ORDER.set(order_key("unrouted.example.com"), &failed));
     assert_eq!(cluster.run(2 * MINUTE), NOTHING);
 
-    cluster.set(SettingChange::json(order_key("shop.example.com"), &failed));
+    cluster.set(ACME_ORDER.set(order_key("shop.example.com"), &failed));
     assert_eq!(cluster.run(20), NOTHING);
     assert_eq!(cluster.run(MINUTE), ["ops firing certificate-missing shop"]);
 
@@ -240,7 +241,7 @@ fn a_host_without_its_first_certificate_alerts_until_one_covers_it() {
         not_after_ms: cluster.world.now.unix_ms + 90 * 24 * HOUR * 1000,
         ..Certificate::default()
     };
-    cluster.set(SettingChange::json(manual_key("all"), &wildcard));
+    cluster.set(CERTIFICATE.set(manual_key("all"), &wildcard));
     assert_eq!(cluster.run(15), ["ops resolved certificate-missing shop"]);
 }
 

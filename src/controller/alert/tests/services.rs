@@ -2,6 +2,7 @@
 
 use super::*;
 use nodectl_model::cluster::gate::set_rehearsal;
+use nodectl_model::cluster::records::{ACME_ORDER, OUTSIDE_STATUS};
 use nodectl_model::ingress::certificates::{OrderRecord, order_key};
 use nodectl_scheduler::testing::key;
 
@@ -88,7 +89,7 @@ fn failed_build_ends_with_a_new_image_and_keeps_its_output_out_of_the_summary() 
 fn unreachable_ca_is_reported_while_an_order_needs_it() {
     let mut cluster = Cluster::new();
     let order = OrderRecord { authority_error: Some("timed out".into()), ..OrderRecord::default() };
-    cluster.set(SettingChange::json(order_key("a.test"), &order));
+    cluster.set(ACME_ORDER.set(order_key("a.test"), &order));
     assert_eq!(cluster.run(2 * MINUTE), ["ops firing acme-failing "]);
 
     cluster.set(SettingChange::remove(order_key("a.test")));
@@ -122,7 +123,7 @@ fn unhealthy_server_of_a_declared_service_raises_an_alert() {
     let mut status = cluster.world.state.outside_status(&key("old"));
     for (error, verb) in [(Some("refused".to_owned()), "firing"), (None, "resolved")] {
         status.servers[0].error = error;
-        cluster.set(SettingChange::json(status_key(&key("old")), &status));
+        cluster.set(OUTSIDE_STATUS.set(status_key(&key("old")), &status));
         assert_eq!(cluster.run(MINUTE), [format!("ops {verb} outside-service-failing old")]);
     }
 }

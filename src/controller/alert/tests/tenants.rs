@@ -2,9 +2,8 @@
 
 use super::{Cluster, HOUR, MINUTE, NOTHING};
 use crate::alert::receiver::Receiver;
-use crate::alert::records::{ALERTS, Alert, receiver_key};
+use crate::alert::records::{ALERT, ALERTS, Alert, RECEIVER, receiver_key};
 use nodectl_model::cluster::node::NodeStatus::{Down, Up};
-use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::tenant::change::TenantChange;
@@ -15,7 +14,7 @@ impl Cluster {
         self.world.act(Action::ChangeTenant(TenantChange::Create { tenant, quota: Default::default() }));
 
         let receiver = Receiver { interval_ms: HOUR * 1000, ..Receiver::default() };
-        self.set(SettingChange::json(receiver_key(name), &receiver));
+        self.set(RECEIVER.set(receiver_key(name), &receiver));
     }
 
     fn run_for_tenants(&mut self, seconds: u64) -> Vec<String> {
@@ -67,7 +66,7 @@ fn a_new_tenant_gets_no_notice_that_was_owed_to_its_namesake() {
         owed: ["red/chat".to_owned()].into(),
         ..Alert::new("oom", Some(&app), "shop/web", "")
     };
-    cluster.set(SettingChange::json(format!("{ALERTS}{}", alert.id), &alert));
+    cluster.set(ALERT.set(format!("{ALERTS}{}", alert.id), &alert));
     cluster.run(MINUTE);
 
     cluster.add_tenant_receiver("red/chat");

@@ -4,6 +4,7 @@ use super::*;
 use nodectl_model::backup::{earlier, source};
 use nodectl_model::cluster::disposable;
 use nodectl_model::cluster::node::Node;
+use nodectl_model::cluster::records::BACKUP_STORE;
 use std::sync::Arc;
 
 impl Cluster {
@@ -19,7 +20,7 @@ impl Cluster {
         self.world.advance(Duration::from_secs(60));
         self.snapshots.clear();
         self.store = Store { set_at_ms: self.world.now.unix_ms, ..store };
-        self.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &self.store)]));
+        self.act(Action::ChangeSettings(vec![BACKUP_STORE.set(STORE_KEY, &self.store)]));
     }
 
     fn holder(&self) -> NodeId {
@@ -189,7 +190,7 @@ fn backups_in_an_earlier_store_stay_restorable_until_they_expire() {
     let made_ms = cluster.choice().0;
     let old = cluster.store.clone();
     let record = source::store_key(&earlier::source_id(&old.id()));
-    cluster.act(Action::ChangeSettings(vec![SettingChange::json(record, &old)]));
+    cluster.act(Action::ChangeSettings(vec![BACKUP_STORE.set(record, &old)]));
 
     cluster.change_store(Store { url: "/next".into(), ..old.clone() });
     assert_eq!(cluster.choice().0, made_ms);

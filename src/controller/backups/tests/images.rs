@@ -2,6 +2,7 @@
 
 use super::*;
 use nodectl_model::backup::project::ProjectBackup;
+use nodectl_model::cluster::records::PROJECT_BACKUP;
 use nodectl_model::ids::Digest;
 
 #[test]
@@ -21,7 +22,7 @@ fn stored_image_leaves_the_nodes_and_its_backup_stays_until_no_project_needs_it(
     let image = Digest::new(&format!("sha256:{:064}", 77)).unwrap();
     let backup =
         ProjectBackup { expires_at_ms: u64::MAX, digests: [image.to_string()].into(), ..Default::default() };
-    cluster.act(Action::ChangeSettings(vec![SettingChange::json("project/backup/default/wiki/a", &backup)]));
+    cluster.act(Action::ChangeSettings(vec![PROJECT_BACKUP.set("project/backup/default/wiki/a", &backup)]));
     assert!(cluster.world.state.is_image_needed(&image));
 
     cluster
@@ -42,7 +43,7 @@ fn nodes_keep_an_image_whose_backup_is_not_in_the_store() {
     let image = Digest::new(&format!("sha256:{:064}", 77)).unwrap();
     let backup =
         ProjectBackup { expires_at_ms: u64::MAX, digests: [image.to_string()].into(), ..Default::default() };
-    cluster.act(Action::ChangeSettings(vec![SettingChange::json("project/backup/default/wiki/a", &backup)]));
+    cluster.act(Action::ChangeSettings(vec![PROJECT_BACKUP.set("project/backup/default/wiki/a", &backup)]));
     let changes = cluster.world.state.stored_image_changes("lost", &[image.clone()].into());
     cluster.act(Action::ChangeSettings(changes));
 

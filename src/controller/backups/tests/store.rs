@@ -1,6 +1,7 @@
 //! Keeping the records in agreement with the content of the store.
 
 use super::*;
+use nodectl_model::cluster::records::BACKUP_STORE;
 
 #[test]
 fn backups_at_the_former_endpoint_have_not_vanished() {
@@ -10,7 +11,7 @@ fn backups_at_the_former_endpoint_have_not_vanished() {
     cluster.world.advance(Duration::from_secs(60));
     cluster.snapshots.clear();
     (cluster.store.moves, cluster.store.set_at_ms) = (1, cluster.world.now.unix_ms);
-    cluster.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &cluster.store)]));
+    cluster.act(Action::ChangeSettings(vec![BACKUP_STORE.set(STORE_KEY, &cluster.store)]));
     cluster.work();
 
     let series = cluster.series("data");

@@ -310,7 +310,7 @@ impl ClusterState {
             message,
             fact: Some(Fact::VolumeBackedUp),
         };
-        (SettingChange::json(target.key(), &self.drill_record(target).with(drill)), notice)
+        (DRILL.set(target.key(), &self.drill_record(target).with(drill)), notice)
     }
 
     /// The changes that drop the records of instances that have no volumes any more.

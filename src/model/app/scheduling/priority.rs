@@ -194,7 +194,7 @@ impl ClusterState {
 
         let removal = dropped.map(|(name, _)| SettingChange::remove(format!("{PREEMPTIONS}{name}")));
         let changes: Vec<SettingChange> =
-            removal.into_iter().chain([SettingChange::json(preemption.key(), preemption)]).collect();
+            removal.into_iter().chain([PREEMPTION.set(preemption.key(), preemption)]).collect();
         // Only a full table refuses it. The victim has stopped all the same.
         let _ = self.change_settings(&changes);
     }
@@ -231,7 +231,7 @@ mod tests {
         assert!(outranks(&state, MAX, &ours, HIGH) && outranks(&state, NORMAL, &theirs, LOW));
         assert!(!outranks(&state, MAX, &theirs, NORMAL) && !outranks(&state, NORMAL, &ours, NORMAL));
 
-        state.change_settings(&[SettingChange::json(format!("{LIMITS}ours"), &HIGH)]).unwrap();
+        state.change_settings(&[PRIORITY_LIMIT.set(format!("{LIMITS}ours"), &HIGH)]).unwrap();
         assert!(outranks(&state, MAX, &theirs, MAX));
     }
 

@@ -140,7 +140,7 @@ impl Standby {
 
     /// Stores the record, unless it has changed since `state`.
     pub fn write(&self, state: &ClusterState) -> SettingChange {
-        SettingChange::json(self.key(), self).if_version(state.setting_version(&self.key()))
+        STANDBY.set(self.key(), self).if_version(state.setting_version(&self.key()))
     }
 
     pub fn describe(&self, state: &ClusterState) -> String {

@@ -354,7 +354,9 @@ fn removed_volume_outlasts_disk_pressure_once_its_restore_is_queued() {
         cluster.remove();
 
         let job = serde_json::json!({ "task": { "restore": [{ "target": target }] } });
-        cluster.apply(Action::ChangeSettings(vec![SettingChange::json("backup/operation/1", &job)])).unwrap();
+        cluster
+            .apply(Action::ChangeSettings(vec![SettingChange::set("backup/operation/1", job.to_string())]))
+            .unwrap();
         assert_eq!(assignments(&cluster.state, NODE).replaced_volumes().count(), kept);
     }
 }

@@ -13,7 +13,6 @@ use crate::apply::Effects;
 use crate::cluster::features::LEVEL_5;
 use crate::cluster::members::TokenKind;
 use crate::cluster::records::{KEY_ROTATION, Unreadable};
-use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::NodeId;
@@ -292,7 +291,7 @@ impl ClusterState {
         }
 
         let names = waiting.keys().cloned().collect::<Vec<_>>().join(", ");
-        self.change_settings(&[SettingChange::json(RECORD, &KeyRotation { waiting, ..rotation })])?;
+        self.change_settings(&[KEY_ROTATION.set(RECORD, &KeyRotation { waiting, ..rotation })])?;
         if !names.is_empty() {
             rotation_event(fx, &format!("waiting for {names}"));
         }
@@ -306,7 +305,7 @@ impl ClusterState {
         message: &str,
     ) -> Result<Reply, Rejection> {
         let rotation = KeyRotation { step: self.index.max(to.step + 1), waiting: BTreeMap::new(), ..to };
-        self.change_settings(&[SettingChange::json(RECORD, &rotation)])?;
+        self.change_settings(&[KEY_ROTATION.set(RECORD, &rotation)])?;
         rotation_event(fx, message);
         Ok(Reply::Done)
     }

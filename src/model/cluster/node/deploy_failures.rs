@@ -7,7 +7,6 @@ use crate::ClusterState;
 use crate::app::DeploymentStatus;
 use crate::cluster::features::LEVEL_2;
 use crate::cluster::records::DEPLOY_FAILURES;
-use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, DeploymentId, NodeId};
 
 const NODES_KEPT: usize = 3;
@@ -39,7 +38,7 @@ impl ClusterState {
         nodes.drain(..nodes.len().saturating_sub(NODES_KEPT));
 
         // If the settings are full, the next deployment is merely placed as usual.
-        let _ = self.change_settings(&[SettingChange::json(key(app), &nodes)]);
+        let _ = self.change_settings(&[DEPLOY_FAILURES.set(key(app), &nodes)]);
     }
 
     pub(crate) fn forget_failed_deploys(&mut self, app: &AppKey) {

@@ -182,7 +182,7 @@ impl ClusterState {
 
         let removed = suspects.records.keys().filter(|id| !self.nodes.contains_key(*id));
         let mut changes: Vec<SettingChange> = removed.map(|id| SettingChange::remove(key(*id))).collect();
-        changes.push(SettingChange::json(key(node.id), &record));
+        changes.push(NODE_FAILURES.set(key(node.id), &record));
 
         // If the settings are full, the instance is still replaced, only without avoiding the node.
         let _ = self.change_settings(&changes);

@@ -150,8 +150,7 @@ mod tests {
     #[test]
     fn unreadable_certificate_stops_new_claims_of_other_tenants() {
         let certificate = Certificate { hosts: vec!["shop.test".into()], ..Certificate::default() };
-        let upload =
-            Action::ChangeSettings(vec![SettingChange::json("ingress/cert/tenant/red/a", &certificate)]);
+        let upload = Action::ChangeSettings(vec![CERTIFICATE.set("ingress/cert/tenant/red/a", &certificate)]);
         assert_eq!(refusal("ingress/cert/tenant/blue/b", "?", &upload).unwrap(), "ingress/cert/tenant/*");
         assert_eq!(refusal("ingress/cert/tenant/red/b", "?", &upload), None);
     }

@@ -3,7 +3,7 @@
 //! Keys look like `area/name`, and each feature owns its area. A record has a plain value and,
 //! optionally, a secret that is encrypted under the same data key as app secrets. Apps never see
 //! either. Callers describe a change as [`SettingWrite`]s; `api::write_settings` encrypts and
-//! proposes them.
+//! proposes them. A JSON value is read and written through its declaration in `records.rs`.
 
 pub(super) mod deciding_records;
 pub(super) mod ownership;
@@ -15,8 +15,6 @@ use crate::event::{Fact, Notice};
 use crate::operation;
 use crate::state::ClusterState;
 use crate::time::Timestamp;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::sync::Arc;
 
 /// Fits an area prefix and the longest host name.
@@ -34,14 +32,6 @@ pub struct Setting {
     /// Rises with every write and is never 0. Key rotation leaves it unchanged.
     pub version: u64,
     pub updated_at: Timestamp,
-}
-
-impl Setting {
-    /// Parses a value written by [`SettingWrite::json`]; `None` if it has another shape. nodectl itself uses the
-    /// typed accessors of `records.rs`.
-    pub fn json<T: DeserializeOwned>(&self) -> Option<T> {
-        serde_json::from_str(&self.value).ok()
-    }
 }
 
 /// A change to one key. `S` is the form of the secret: encrypted in a command, plain before that.
@@ -71,17 +61,11 @@ impl<S> SettingChange<S> {
         Self { key: key.into(), if_version: None, op: SettingOp::Set { value: value.into(), secret: None } }
     }
 
-    /// # Panics
-    /// `value` has no JSON form, such as a map whose keys are not strings.
-    pub fn json(key: impl Into<String>, value: &impl Serialize) -> Self {
-        Self::set(key, serde_json::to_string(value).expect("setting types serialize to JSON"))
-    }
-
     pub fn remove(key: impl Into<String>) -> Self {
         Self { key: key.into(), if_version: None, op: SettingOp::Remove }
     }
 
-    /// Adds a secret to a `set` or `json` change.
+    /// Adds a secret to a change that sets a value.
     pub fn with_secret(mut self, new: S) -> Self {
         if let SettingOp::Set { secret, .. } = &mut self.op {
             *secret = Some(new);

@@ -115,6 +115,7 @@ const AREAS: &[(&str, Owner)] = &[
     ("cluster/subnet-cursor", Owner::Cluster),
     ("cluster/subnet-pools", Owner::Cluster),
     ("database/full/", Owner::Cluster),
+    (crate::database::imports::PREFIX, Owner::Cluster),
     ("database/members/", Owner::Cluster),
     ("database/parameters/", Owner::Cluster),
     ("database/shortages/", Owner::Cluster),

@@ -62,7 +62,7 @@ impl ClusterState {
 
         let key = format!("{PREFIX}{}", database.tenant);
         let version = self.setting_version(&key);
-        Ok(SettingChange::json(key, &logins).if_version(version))
+        Ok(DATABASE_REVOKED_LOGINS.set(key, &logins).if_version(version))
     }
 }
 

@@ -65,8 +65,7 @@ impl ClusterState {
                 continue;
             }
             let version = self.setting_version(&key);
-            let write =
-                if part.is_empty() { SettingWrite::remove(key) } else { SettingWrite::json(key, &part) };
+            let write = if part.is_empty() { SettingWrite::remove(key) } else { record(app).set(key, &part) };
             writes.push(write.if_version(version));
         }
         Ok(writes)

@@ -67,7 +67,7 @@ impl ClusterState {
         self.read(&NETWORK_OPTIONS, &key)?;
         let version = self.setting_version(&key);
         let is_default = *options == TenantOptions::default();
-        let change = if is_default { SettingChange::remove(key) } else { SettingChange::json(key, options) };
+        let change = if is_default { SettingChange::remove(key) } else { NETWORK_OPTIONS.set(key, options) };
         Ok(change.if_version(version))
     }
 

@@ -12,7 +12,7 @@ use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::copies::program;
 use nodectl_model::backup::Provenance;
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::DATABASE_REGROWTH;
 use nodectl_model::command::{Action, Command};
 use nodectl_model::database::members::REGROWTH_PREFIX;
 use nodectl_model::database::origin::{self, Point, Purpose};
@@ -117,7 +117,7 @@ fn plan_regrowth(state: &mut ClusterState, database: &Database) -> anyhow::Resul
         return Ok(None);
     }
 
-    let change = SettingChange::json(format!("{REGROWTH_PREFIX}{}", database.id), &database.members);
+    let change = DATABASE_REGROWTH.set(format!("{REGROWTH_PREFIX}{}", database.id), &database.members);
     let record = Command::new(state.now, "operator", Action::ChangeSettings(vec![change]));
     state.apply(state.index + 1, &record).0.into_result()?;
     Ok(Some(format!(

@@ -4,6 +4,7 @@ use super::host_claims::{act, deploy, key, route, set, world};
 use crate::testing::World;
 use nodectl_model::cluster::addresses::DETECTED_LABEL;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::records::{ACME_ORDER, CERTIFICATE, DNS_NAME, DNS_PROVIDER};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::dns::records::{NameRecord, name_key};
@@ -28,7 +29,7 @@ fn world_with_provider() -> World {
         keeps_addresses: true,
         propagation_ms: None,
     };
-    set(&mut world, SettingChange::json(PROVIDER, &provider)).unwrap();
+    set(&mut world, DNS_PROVIDER.set(PROVIDER, &provider)).unwrap();
     world
 }
 
@@ -72,7 +73,7 @@ fn hosts_get_their_own_certificates_while_the_wildcard_keeps_failing() {
     deploy(&mut world, "shop", "").unwrap();
     for (interruptions, expected) in [(1, "*.apps.corp.test"), (2, "*.apps.corp.test shop.apps.corp.test")] {
         let order = OrderRecord { interruptions, ..OrderRecord::default() };
-        set(&mut world, SettingChange::json(order_key("*.apps.corp.test"), &order)).unwrap();
+        set(&mut world, ACME_ORDER.set(order_key("*.apps.corp.test"), &order)).unwrap();
         assert_eq!(joined(world.state.hosts_to_order(&world.state.acme_hosts())), expected);
     }
 }
@@ -113,7 +114,7 @@ fn a_detected_address_displaces_private_ones_only_if_they_are_not_published() {
     assert_eq!(joined(world.state.serving_addresses()), "203.0.113.2");
 
     let record = NameRecord { owned: ["10.0.0.91".parse().unwrap()].into(), ..NameRecord::default() };
-    set(&mut world, SettingChange::json(name_key("corp.test"), &record)).unwrap();
+    set(&mut world, DNS_NAME.set(name_key("corp.test"), &record)).unwrap();
     assert_eq!(joined(world.state.serving_addresses()), "10.0.0.91 203.0.113.2");
 
     register(&mut world, 93, Some((ADDRESS_LABEL, "203.0.113.3")));
@@ -126,13 +127,13 @@ fn a_stop_waits_for_the_records_and_their_ttl_unless_no_other_node_is_left() {
     let [one, two] =
         [("one", "192.0.2.1"), ("two", "192.0.2.2")].map(|(name, ip)| add_node(&mut world, name, ip));
     let mut record = NameRecord { owned: world.state.serving_addresses(), ..NameRecord::default() };
-    set(&mut world, SettingChange::json(name_key("corp.test"), &record)).unwrap();
+    set(&mut world, DNS_NAME.set(name_key("corp.test"), &record)).unwrap();
 
     set(&mut world, SettingChange::set(leaving_key(one), "")).unwrap();
     assert_eq!(world.state.departure(one, 0).pending, ["DNS name corp.test"]);
 
     record.cached_until_ms = [(record.owned.pop_first().unwrap(), 30_000)].into();
-    set(&mut world, SettingChange::json(name_key("corp.test"), &record)).unwrap();
+    set(&mut world, DNS_NAME.set(name_key("corp.test"), &record)).unwrap();
     assert_eq!(world.state.departure(one, 1000), Departure { pending: Vec::new(), linger_ms: 29_000 });
 
     set(&mut world, SettingChange::set(leaving_key(two), "")).unwrap();
@@ -171,7 +172,7 @@ fn apps_are_asked_only_about_names_that_no_route_or_tenant_has() {
 fn another_tenant_cannot_route_an_on_demand_name() {
     let mut world = world();
     let certificate = Certificate { app: Some(key("red/saas")), ..Certificate::default() };
-    set(&mut world, SettingChange::json(acme_key("shop.customer.test"), &certificate)).unwrap();
+    set(&mut world, CERTIFICATE.set(acme_key("shop.customer.test"), &certificate)).unwrap();
 
     for (app, host) in [("blue/thief", "shop.customer.test"), ("thief", "*.customer.test")] {
         assert!(route(&mut world, app, host).unwrap_err().contains("another tenant"), "{host}");

@@ -2,6 +2,7 @@
 
 use crate::testing::World;
 use nodectl_model::app::DeploymentStatus;
+use nodectl_model::cluster::records::CERTIFICATE;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Change, ChangeKind};
 use nodectl_model::ids::{AppKey, AppName, TenantName};
@@ -70,7 +71,7 @@ pub(super) fn end(world: &mut World, app: &str, status: DeploymentStatus) {
 
 fn certify(world: &mut World, tenant: &str, host: &str) -> Result<(), String> {
     let certificate = Certificate { hosts: vec![host.into()], ..Certificate::default() };
-    set(world, SettingChange::json(tenant_key(&TenantName::new(tenant).unwrap(), "one"), &certificate))
+    set(world, CERTIFICATE.set(tenant_key(&TenantName::new(tenant).unwrap(), "one"), &certificate))
 }
 
 #[test]
@@ -209,7 +210,7 @@ fn a_taken_public_port_does_not_name_the_app_of_another_tenant() {
 fn a_tenant_at_its_limit_can_replace_but_not_add_a_certificate() {
     let mut world = world();
     let red = TenantName::new("red").unwrap();
-    let upload = |n: usize| SettingChange::json(tenant_key(&red, &n.to_string()), &Certificate::default());
+    let upload = |n: usize| CERTIFICATE.set(tenant_key(&red, &n.to_string()), &Certificate::default());
     act(&mut world, Action::ChangeSettings((0..CERTIFICATES_MAX).map(upload).collect())).unwrap();
     assert!(set(&mut world, upload(CERTIFICATES_MAX)).unwrap_err().contains("has reached the limit"));
     assert_eq!(set(&mut world, upload(0)), Ok(()));

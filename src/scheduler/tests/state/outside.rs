@@ -4,6 +4,7 @@ use super::host_claims::{self, act, end, key, set};
 use crate::testing::World;
 use nodectl_model::app::DeploymentStatus;
 use nodectl_model::cluster::gate::set_rehearsal;
+use nodectl_model::cluster::records::OUTSIDE_STATUS;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::cluster::subnets::Allocation;
 use nodectl_model::command::Action;
@@ -146,7 +147,7 @@ fn tables_prefer_healthy_servers_and_never_have_a_forbidden_one() {
     let mut status = world.state.outside_status(&key("old"));
     for (failing, expected) in [(0, vec!["192.0.2.8:81"]), (1, vec!["192.0.2.7:80", "192.0.2.8:81"])] {
         status.servers[failing].error = Some("down".into());
-        let write = SettingChange::json(status_key(&key("old")), &status);
+        let write = OUTSIDE_STATUS.set(status_key(&key("old")), &status);
         change(world, Action::ChangeSettings(vec![write])).unwrap();
         assert_eq!(servers(world), expected);
     }
@@ -260,7 +261,7 @@ fn port_that_its_node_reports_as_own_gets_no_connection() {
 
     let mut status = world.state.outside_status(&key("old"));
     status.servers[0].is_own_port = true;
-    set(world, SettingChange::json(status_key(&key("old")), &status)).unwrap();
+    set(world, OUTSIDE_STATUS.set(status_key(&key("old")), &status)).unwrap();
     assert_eq!(servers(world), [""; 0]);
     assert_eq!(listed(world).declared.keys().collect::<Vec<_>>(), ["127.0.0.1:5432"]);
 }

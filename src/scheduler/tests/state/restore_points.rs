@@ -5,7 +5,7 @@ use nodectl_model::app::Deployment;
 use nodectl_model::backup::restore_point::{Content, Missing, RestorePoint};
 use nodectl_model::backup::{STORE_KEY, Store};
 use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::ReleaseNumber;
@@ -19,7 +19,7 @@ fn deploying(level: u32, has_backups: bool, process: &str) -> World {
     let mut world = World::at_level(level);
     world.add_node("node-1", "a", Resources { cpu_milli: 8000, memory_bytes: 1 << 34, disk_bytes: 1 << 40 });
     let store = Store { url: "/store".into(), is_on: has_backups, ..Store::default() };
-    world.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &store)])).into_result().unwrap();
+    world.act(Action::ChangeSettings(vec![BACKUP_STORE.set(STORE_KEY, &store)])).into_result().unwrap();
 
     for deploy in ["", "[deploy]\nrelease_command = ['/migrate']"] {
         let text =

@@ -2,7 +2,7 @@
 
 use super::tenants::{Cluster, Outcome, assert_refused, name};
 use nodectl_model::cluster::members::{Token, TokenKind};
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::records::SELF_SERVICE;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppName;
 use nodectl_model::tenant::change::TenantChange;
@@ -14,7 +14,7 @@ use std::time::Duration;
 fn with_self_service() -> Cluster {
     let mut cluster = Cluster::new(Quota::default());
     let policy = Policy { is_on: true, reserved_names: [name("acme")].into(), ..Policy::default() };
-    cluster.act(Action::ChangeSettings(vec![SettingChange::json(POLICY, &policy)])).unwrap();
+    cluster.act(Action::ChangeSettings(vec![SELF_SERVICE.set(POLICY, &policy)])).unwrap();
     cluster
 }
 

@@ -9,6 +9,7 @@ use nodectl_model::app::secret::{SecretValue, VALUE_BYTES_MAX};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::project::{CONTENT, INDEX, KEPT_MAX, Kind, ProjectBackup, Volume, path};
 use nodectl_model::backup::{Store, Subject};
+use nodectl_model::cluster::records::PROJECT_BACKUP;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::AppKey;
 use nodectl_operations::backups::project::missing_volume;
@@ -83,7 +84,7 @@ pub(super) fn writes(
 ) -> Result<Vec<SettingWrite>, Fault> {
     add_images(&mut backup, content);
     let own = path(project, &backup.id);
-    let mut writes = vec![SettingWrite::json(format!("{INDEX}{own}"), &backup)];
+    let mut writes = vec![PROJECT_BACKUP.set(format!("{INDEX}{own}"), &backup)];
     for (index, part) in content.encode()?.chunks(VALUE_BYTES_MAX).enumerate() {
         let write = SettingWrite::set(format!("{CONTENT}{own}/{index:04}"), "");
         writes.push(write.with_secret(SecretValue::new(part.to_vec())));
@@ -171,7 +172,6 @@ fn advice(project: &AppKey) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodectl_model::cluster::settings::SettingChange;
     use nodectl_model::command::{Action, Command};
     use nodectl_model::ids::{AppName, TenantName};
     use nodectl_operations::backups::project::describe_moment;
@@ -192,7 +192,7 @@ mod tests {
 
     fn state_with(backups: &[ProjectBackup]) -> ClusterState {
         let changes =
-            backups.iter().map(|it| SettingChange::json(format!("{INDEX}{}", path(&shop(), &it.id)), it));
+            backups.iter().map(|it| PROJECT_BACKUP.set(format!("{INDEX}{}", path(&shop(), &it.id)), it));
         let mut state = ClusterState::default();
         let command = Command::new(state.now, "test", Action::ChangeSettings(changes.collect()));
         state.apply(1, &command).0.into_result().unwrap();

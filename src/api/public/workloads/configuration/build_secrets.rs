@@ -36,7 +36,7 @@ pub(in crate::public::workloads) fn plan_grant(
     if granted(state, app) == *names {
         return None;
     }
-    Some(SettingChange::json(build_secrets_key(app), names))
+    Some(BUILD_SECRETS.set(build_secrets_key(app), names))
 }
 
 impl Api {
