@@ -125,6 +125,10 @@ fn check_app_token(at: &Workstation) {
     at.fails("as ci deploy --name shop --image blog:1", "limited to app shop");
     at.fails("echo FROM blog:1 | as ci image build -f -", "limited to app shop");
     at.fails("as ci run -a blog true", "role deployer");
+
+    at.ok("as vic login 127.0.0.1 --name vic --token $(token operator --tenant a --role viewer)");
+    at.fails("as vic image save shop:nodectl-build -o ~/saved.tar", "needs the role deployer");
+    at.ok("as vic image save blog:1 -o ~/saved.tar; as ci image save shop:nodectl-build -o ~/own.tar");
 }
 
 fn check_registry(at: &Workstation) {

@@ -159,6 +159,7 @@ fn was_deployed(state: &ClusterState, scope: &ImageScope, repository: &Repositor
     let mut releases = state.apps_of(&scope.tenant).flat_map(|app| state.releases_of(&app.key));
     releases.any(|release| {
         release.image == *digest
+            && scope.may_use(state, &release.image_name)
             && ImageName::parse(&release.image_name).is_ok_and(|name| name.repository() == repository.name)
     })
 }

@@ -10,6 +10,7 @@ pub(crate) mod variants;
 pub(crate) use import::{PROGRESS_EVERY, loaded_image};
 pub(crate) use scope::ImageScope;
 
+use crate::sensitive::HIDDEN;
 use crate::stream::Reply;
 use crate::{Api, Fault};
 use futures_util::StreamExt;
@@ -101,7 +102,10 @@ impl v1::images_server::Images for Api {
             (Err(_), Some(release)) => self.image_of_release(release).await?,
             (named, _) => named?,
         };
-        let image = self.host.image(&record.digest).await.map_err(Fault::from)?;
+        let mut image = self.host.image(&record.digest).await.map_err(Fault::from)?;
+        if !scope.may_read(&view.state, &name, &record) {
+            hide_variables(&mut image);
+        }
 
         let layer = |layer: crate::host::Layer| v1::LayerInfo {
             digest: layer.digest.to_string(),
@@ -236,4 +240,13 @@ fn users(state: &ClusterState, scope: &ImageScope) -> BTreeMap<Digest, Vec<Strin
         users.entry(image).or_default().push(format!("{app} v{number}"));
     }
     users
+}
+
+/// A Dockerfile may copy a build argument into a variable. The configuration has the same values.
+fn hide_variables(image: &mut crate::host::Image) {
+    for variable in &mut image.env {
+        let name = variable.split('=').next().unwrap_or_default();
+        *variable = format!("{name}={HIDDEN}");
+    }
+    image.config_json = Vec::new();
 }

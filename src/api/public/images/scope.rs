@@ -20,8 +20,10 @@ pub(crate) struct ImageScope {
     pub tenant: TenantName,
     /// The apps for which the caller has the role that its call needs.
     reach: Reach,
-    /// The apps for which it has any role. It could save their images, so it may also deploy them.
+    /// The apps for which it has any role. It may also deploy their images, except the generated ones.
     readable: Reach,
+    /// The apps that it may deploy.
+    deployable: Reach,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,14 +68,15 @@ impl ImageScope {
     pub fn new(tenant: TenantName, rights: &Rights, role: Role) -> Self {
         let reach = Reach::new(&tenant, rights, role);
         let readable = Reach::new(&tenant, rights, Role::Viewer);
-        Self { tenant, reach, readable }
+        let deployable = Reach::new(&tenant, rights, Role::Deployer);
+        Self { tenant, reach, readable, deployable }
     }
 
     /// The scope of the current call in a tenant that it is authorized for.
     pub fn of_caller(tenant: TenantName) -> Self {
         match auth::current() {
             Some(call) => Self::new(tenant, &call.rights, call.required_role()),
-            None => Self { tenant, reach: Reach::Tenant, readable: Reach::Tenant },
+            None => Self { tenant, reach: Reach::Tenant, readable: Reach::Tenant, deployable: Reach::Tenant },
         }
     }
 
@@ -121,20 +124,31 @@ impl ImageScope {
             let key = AppKey { tenant: self.tenant.clone(), app };
             state.app(&key).is_some() && state.database(&key).is_none()
         };
-        self.readable.covers(name)
+        self.owns(name)
+            || (self.readable.covers(name) && !is_generated(name))
             || !AppName::new(last_part(name)).is_ok_and(is_app)
             || self.is_lent_to_preview(state, name)
     }
 
-    /// A preview may run its original's images, except those that were made from that app's config or files.
+    /// Whether the caller may read the content of an image that it has found as `name`. A reference such as
+    /// `shop@DIGEST` hides the tag, so one of the image's stored names must allow it too.
+    pub fn may_read(&self, state: &ClusterState, name: &str, image: &ImageRecord) -> bool {
+        let stored = self.own_images(state).filter(|(_, record)| record.digest == image.digest);
+        let names: Vec<&str> = stored.map(|(name, _)| name).collect();
+        self.may_save(name) && (names.is_empty() || names.iter().any(|name| self.may_save(name)))
+    }
+
+    fn may_save(&self, name: &str) -> bool {
+        !is_generated(name) || self.deployable.covers(name)
+    }
+
+    /// A preview may run its original's images, except the generated ones.
     fn is_lent_to_preview(&self, state: &ClusterState, name: &str) -> bool {
         let is_preview_of_owner = |app: &AppName| {
             let preview = Preview::of(state, &AppKey { tenant: self.tenant.clone(), app: app.clone() });
             preview.is_some_and(|preview| preview.parent.as_str() == last_part(name))
         };
-        let is_built = name.ends_with(":nodectl-build") || name.ends_with(":nodectl-rebuild");
-        let is_generated = is_built || name.starts_with("nodectl-files/");
-        !is_generated && self.apps().is_some_and(|apps| apps.iter().any(is_preview_of_owner))
+        !is_generated(name) && self.apps().is_some_and(|apps| apps.iter().any(is_preview_of_owner))
     }
 
     /// The name of a static site that is uploaded as `written`. That of a preview is named like its builds, because
@@ -214,6 +228,16 @@ impl ImageScope {
     }
 }
 
+/// Whether a deploy made the image from an app's source, config or mounted files. It may then hold that app's secrets,
+/// such as a `.env` that Git ignores.
+fn is_generated(name: &str) -> bool {
+    let tagged = name.split('@').next().unwrap_or_default();
+    let is_built = tagged.rsplit_once(':').is_some_and(|(_, tag)| {
+        matches!(tag, "nodectl-build" | "nodectl-rebuild") || tag.starts_with("source-")
+    });
+    is_built || name.starts_with("nodectl-files/")
+}
+
 /// `shop` for `ghcr.io/acme/shop:1.4`.
 fn last_part(name: &str) -> &str {
     let last = name.rsplit('/').next().unwrap_or_default();
@@ -247,6 +271,20 @@ mod tests {
 
         let prunable = mixed(Role::Deployer).prunable_namespaces(&ClusterState::default());
         assert_eq!(prunable, ["default.0/blog/", "default.0/shop/"]);
+    }
+
+    #[test]
+    fn only_a_deployer_saves_a_generated_image() {
+        for (name, expected) in [
+            ("wiki:1.4", true),
+            ("shop:nodectl-build", true),
+            ("wiki:nodectl-build", false),
+            ("wiki:nodectl-rebuild@sha256:12", false),
+            ("wiki:source-0123", false),
+            ("nodectl-files/wiki:latest", false),
+        ] {
+            assert_eq!(mixed(Role::Viewer).may_save(name), expected, "{name}");
+        }
     }
 
     #[test]

@@ -104,6 +104,40 @@ async fn neither_a_manifest_nor_a_rollback_reaches_production() {
 }
 
 #[tokio::test]
+async fn staging_runs_a_tagged_image_of_production_but_not_its_build() {
+    let (world, owner, developer) = team().await;
+    let digest = world.host.add_image_with_variable("STRIPE_KEY=hunter2");
+    let image = ImageRecord {
+        digest: digest.clone(),
+        size_bytes: 1,
+        platform: "linux/amd64".into(),
+        loaded_at: clock::now(),
+        provenance: None,
+        variants: Default::default(),
+    };
+    world.apply(Action::SetImage { tenant: tenant("billing"), name: "shop:nodectl-build".into(), image });
+    let running =
+        |text: &str, image: &str| json!({"manifest": {"text": text}, "image_override": image, "force": true});
+    let production = PRODUCTION.replace("port = 80", "port = 80\ncommand = ['/server']");
+    let staging = format!("{STAGING}process.web.command = ['/server']");
+    owner.ok("Apps/Deploy", running(&production, "shop:nodectl-build")).await;
+
+    for image in ["shop:nodectl-build".to_owned(), digest.to_string(), format!("shop@{digest}")] {
+        let refusal = developer.call("Apps/Deploy", running(&staging, &image)).await.unwrap_err();
+        assert!(matches!(refusal.code(), Code::NotFound | Code::PermissionDenied), "{image}: {refusal}");
+    }
+
+    for image in ["shop:nodectl-build".to_owned(), digest.to_string(), format!("shop@{digest}")] {
+        let build = json!({"image": image});
+        assert!(owner.ok("Images/Inspect", build.clone()).await.contains("STRIPE_KEY=hunter2"), "{image}");
+        assert!(developer.ok("Images/Inspect", build).await.contains("STRIPE_KEY=(hidden)"), "{image}");
+    }
+
+    owner.ok("Images/Tag", json!({"image": "shop:nodectl-build", "name": "shop:2"})).await;
+    developer.ok("Apps/Deploy", running(&staging, "shop:2")).await;
+}
+
+#[tokio::test]
 async fn a_deployer_of_two_apps_connects_them() {
     let world = two_tenants().await;
     let developer = world.viewer_who_deploys(&["web", "search"]).await;
