@@ -138,6 +138,16 @@ async fn staging_runs_a_tagged_image_of_production_but_not_its_build() {
 }
 
 #[tokio::test]
+async fn a_route_cannot_call_an_app_that_accepts_all_callers() {
+    let (_world, owner, developer) = team().await;
+    owner.ok("Apps/Deploy", deploying("app = 'ledger'\npublic = false\nprocess.web.port = 80")).await;
+    let route = "route = [{ host = 'staging.test', forward_auth = 'http://ledger.internal/export' }]";
+    developer
+        .is_denied("Apps/Deploy", deploying(&format!("{STAGING}{route}")), "limited to app staging")
+        .await;
+}
+
+#[tokio::test]
 async fn a_deployer_of_two_apps_connects_them() {
     let world = two_tenants().await;
     let developer = world.viewer_who_deploys(&["web", "search"]).await;

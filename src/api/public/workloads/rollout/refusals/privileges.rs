@@ -70,12 +70,13 @@ fn may_deploy(key: &AppKey) -> bool {
 }
 
 /// Refuses a new dependency on somebody else's app, because it gives that app's published secrets and passes its limit
-/// on callers. An authenticator only passes that limit. Another tenant approves its callers itself.
+/// on callers. An authenticator's refusals reach the visitor, so a route could publish any of its pages. Another tenant
+/// approves its callers itself.
 fn check_dependencies(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
     let called = |spec: &AppSpec| -> Vec<AppKey> {
         let authenticators = spec.authenticators(&key.tenant).into_iter().map(|endpoint| endpoint.app);
         let dependencies = spec.network.depends_on.iter().map(|dependency| dependency.key(&key.tenant));
-        dependencies.chain(authenticators.filter(|app| state.accepts_only_declared_callers(app))).collect()
+        dependencies.chain(authenticators).collect()
     };
 
     let current = current_spec(state, key).map(called).unwrap_or_default();
