@@ -148,6 +148,25 @@ async fn a_route_cannot_call_an_app_that_accepts_all_callers() {
 }
 
 #[tokio::test]
+async fn status_names_a_closed_app_that_staging_can_call() {
+    const WARNING: &str = "a deployer of only staging can reach this app";
+    let (_world, owner, _developer) = team().await;
+    for (app, lines, is_named) in [
+        ("ledger", "public = false", true),
+        ("office", "route = [{ host = 'office.test', allow = ['192.0.2.0/24'] }]", true),
+        ("vault", "public = false\nnetwork.callers = 'declared'", false),
+        ("blog", "", false),
+    ] {
+        owner.ok("Apps/Deploy", deploying(&format!("app = '{app}'\nprocess.web.port = 80\n{lines}"))).await;
+        let status = owner.ok("Apps/Status", json!({"target": app})).await;
+        assert_eq!(status.contains(WARNING), is_named, "{status}");
+    }
+
+    owner.ok("Apps/Deploy", deploying(&format!("{STAGING}depends_on = ['ledger']"))).await;
+    assert!(!owner.ok("Apps/Status", json!({"target": "ledger"})).await.contains(WARNING));
+}
+
+#[tokio::test]
 async fn a_deployer_of_two_apps_connects_them() {
     let world = two_tenants().await;
     let developer = world.viewer_who_deploys(&["web", "search"]).await;

@@ -1,5 +1,6 @@
 //! An app's status, with its problems and their explanation.
 
+mod callers;
 mod evidence;
 pub(super) mod exposure;
 pub(super) mod findings;
