@@ -48,6 +48,19 @@ pub struct At {
     offset: Offset,
 }
 
+/// The reason that a time is refused.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("{}", EXPECTED)]
+    Unreadable,
+    #[error(
+        "this machine is not in UTC, so a script must name the time's zone, such as \"{text} UTC\" or \"{text} {zone}\""
+    )]
+    MissingZone { text: String, zone: String },
+    #[error("{0} is in the future")]
+    Future(String),
+}
+
 /// The person or script that gave a time.
 struct Caller {
     zone: TimeZone,
@@ -96,35 +109,33 @@ impl At {
 }
 
 /// The parser of `--since`.
-pub fn parse_since(text: &str) -> Result<At, String> {
+pub fn parse_since(text: &str) -> Result<At, Error> {
     Purpose::Since.parse(text)
 }
 
 /// The parser of `--until`.
-pub fn parse_until(text: &str) -> Result<At, String> {
+pub fn parse_until(text: &str) -> Result<At, Error> {
     Purpose::Until.parse(text)
 }
 
 impl Purpose {
-    pub fn parse(&self, text: &str) -> Result<At, String> {
+    pub fn parse(&self, text: &str) -> Result<At, Error> {
         let is_at_terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
         self.parse_for(text.trim(), &Caller { zone: local_zone(), is_at_terminal, now: Timestamp::now() })
     }
 
-    fn parse_for(&self, text: &str, caller: &Caller) -> Result<At, String> {
-        let at = self.read(text, caller).ok_or(EXPECTED)?;
+    fn parse_for(&self, text: &str, caller: &Caller) -> Result<At, Error> {
+        let at = self.read(text, caller).ok_or(Error::Unreadable)?;
 
         // Nobody sees how a script's time was understood, and version 0.7 read it as UTC.
         if self.is_restore() && !caller.is_at_terminal && self.depends_on_zone(text, caller) {
-            return Err(format!(
-                "this machine is not in UTC, so a script must name the time's zone, such as \"{text} UTC\" or \"{text} {}\"",
-                caller.zone.iana_name().map_or_else(|| at.offset.to_string(), str::to_owned)
-            ));
+            let zone = caller.zone.iana_name().map_or_else(|| at.offset.to_string(), str::to_owned);
+            return Err(Error::MissingZone { text: text.to_owned(), zone });
         }
 
         let is_future = at.timestamp().is_some_and(|time| time.duration_since(caller.now) > SKEW);
         if is_future && (self.is_restore() || *self == Self::Since) {
-            return Err(format!("{} is in the future", at.describe(&caller.zone)));
+            return Err(Error::Future(at.describe(&caller.zone)));
         }
         Ok(at)
     }
@@ -373,7 +384,11 @@ mod tests {
                 let script = caller(zone, false);
                 for text in ["10:00", "yesterday", "today", "2026-11-20", "2026-11-20T10:00:00"] {
                     assert!(
-                        purpose.parse_for(text, &script).unwrap_err().contains("name the time's zone"),
+                        purpose
+                            .parse_for(text, &script)
+                            .unwrap_err()
+                            .to_string()
+                            .contains("name the time's zone"),
                         "{text}"
                     );
                     assert!(purpose.parse_for(text, &caller("UTC", false)).is_ok(), "{text}");
@@ -397,7 +412,13 @@ mod tests {
     fn only_the_end_of_a_search_may_be_in_the_future() {
         let person = caller("UTC", true);
         for purpose in [Purpose::Since, Purpose::Backup, Purpose::Database, Purpose::Cluster] {
-            assert!(purpose.parse_for("today 13:05", &person).unwrap_err().ends_with("is in the future"));
+            assert!(
+                purpose
+                    .parse_for("today 13:05", &person)
+                    .unwrap_err()
+                    .to_string()
+                    .ends_with("is in the future")
+            );
             assert!(purpose.parse_for("today 13:00", &person).is_ok());
         }
         assert!(Purpose::Until.parse_for("today 13:05", &person).is_ok());

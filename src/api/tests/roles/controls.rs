@@ -1,4 +1,4 @@
-//! Who may block clients, and who sees the lists.
+//! The roles that may block clients and read the block lists.
 
 use super::*;
 

@@ -38,7 +38,8 @@ pub async fn import(args: ImportArguments, client: Client) -> anyhow::Result<Exi
 
 /// Reads a .env file, or the object that `heroku config --json` prints.
 pub(crate) fn read_variables(file: &Path) -> anyhow::Result<dotenv::Variables> {
-    let (text, name) = (dotenv::read_checked(file)?, file.display());
+    let text = dotenv::read_checked(file)?;
+    let name = file.display();
     let mut variables: dotenv::Variables = match text.trim_start().starts_with('{') {
         // The error's own text may quote a value.
         true => serde_json::from_str(&text).map_err(|error| {
