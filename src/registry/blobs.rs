@@ -173,11 +173,15 @@ impl Call<'_> {
             return Ok(reply);
         }
 
-        let unreadable =
-            |error| Code::Unavailable.error(format!("could not read {}: {error}", content.digest));
-        let file = self.registry.replicas.images.open_blob(&content.stored).map_err(unreadable)?;
+        let images = self.registry.replicas.images.clone();
+        let stored = content.stored.clone();
+        if !images.has_blob(&stored) {
+            return Err(Code::Unavailable.error(format!("could not read {}: it is missing", content.digest)));
+        }
 
-        let chunks = read_ahead(file, range);
+        let opening = async move { tokio::task::spawn_blocking(move || images.open_blob(&stored)).await? };
+        let chunks =
+            stream::once(opening).map_ok(move |file| read_ahead(file, range.clone())).try_flatten().boxed();
         Ok(reply.map(|_| Body::new(StreamBody::new(chunks.map_ok(http_body::Frame::data)))))
     }
 

@@ -25,14 +25,31 @@ impl Store {
         &self,
         base: &[Layer],
         new: &[NewLayer<'_>],
+        configuration: Value,
+    ) -> Result<Imported, Error> {
+        self.extend_sharing(base, new, &[], configuration)
+    }
+
+    /// As [`Store::extend`], but does not store again the files that the `earlier` layers have at the same path.
+    ///
+    /// Those layers must belong to the same app, because a container can see that a file has other links.
+    pub fn extend_sharing(
+        &self,
+        base: &[Layer],
+        new: &[NewLayer<'_>],
+        earlier: &[Digest],
         mut configuration: Value,
     ) -> Result<Imported, Error> {
         let limits = Limits::default();
         let mut store = || {
             let mut staging = self.stage()?;
+            let is_reused = |id: &Digest| new.iter().flat_map(|it| &it.known).any(|(known, _)| known == id);
+            let mut replaced = earlier.to_vec();
+            replaced.retain(|id| !is_reused(id) && staging.has_layer(id));
+
             let mut layers = base.to_vec();
             for layer in new {
-                layers.push(self.stage_new_layer(&mut staging, layer, &limits)?);
+                layers.push(self.stage_new_layer(&mut staging, layer, &replaced, &limits)?);
             }
             let diff_ids: Vec<_> = layers.iter().map(|layer| layer.diff_id.as_str()).collect();
             configuration["rootfs"] = json!({ "type": "layers", "diff_ids": diff_ids });
@@ -47,6 +64,7 @@ impl Store {
         &self,
         staging: &mut Staging,
         new: &NewLayer<'_>,
+        replaced: &[Digest],
         limits: &Limits,
     ) -> Result<Layer, Fault> {
         if let Some(layer) = new.known.clone().map(uncompressed)
@@ -65,7 +83,7 @@ impl Store {
         let layer = uncompressed((digest, size_bytes));
         if !is_stored(staging, &layer)? {
             self.make_room(size_bytes);
-            staging.adopt_layer(&layer, file.path(), true, limits)?;
+            staging.adopt_built_layer(&layer, file.path(), replaced, limits)?;
         }
 
         Ok(layer)

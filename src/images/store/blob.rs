@@ -35,9 +35,12 @@ impl Store {
         })
     }
 
-    /// The blob's file, unverified: for readers that check the digest themselves.
+    /// The blob's file, unverified: for readers that check the digest themselves. Blocks while a split one is joined.
     pub fn open_blob(&self, digest: &Digest) -> io::Result<File> {
-        File::open(self.blob_path(digest))
+        match File::open(self.blob_path(digest)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => self.open_joined(digest),
+            whole => whole,
+        }
     }
 
     /// Durably moves a verified temporary file into the store. It replaces an earlier copy, which

@@ -122,8 +122,11 @@ impl Store {
         }
 
         for layer in self.names_in("layers")? {
-            if !keep.contains(&Key::Layer(layer.clone())) {
-                report.bytes_freed += self.record(&layer).unpacked_bytes;
+            let split = self.split_path(&layer);
+            let holds_blob = keep.contains(&Key::Blob(layer.clone())) && split.exists();
+            if !keep.contains(&Key::Layer(layer.clone())) && !holds_blob {
+                report.bytes_freed += self.record(&layer).own_bytes();
+                throw_away(split)?;
                 throw_away(self.layer_dir(&layer))?;
                 throw_away(self.record_path(&layer))?;
                 report.layers_removed += 1;

@@ -5,6 +5,7 @@
 //! ROOT/layers/HEX/          an unpacked layer, by diff id: a lower directory for overlayfs
 //!                           (also by chain id, if it inherits directories from the layers below)
 //! ROOT/layers/HEX.json      its size, entry count and implied parents (`Record`)
+//! ROOT/layers/HEX.split     takes the place of its blob, if it shares files with an earlier layer (`split.rs`)
 //! ROOT/manifests/HEX        empty marker: the image is complete; created last, removed first
 //! ROOT/indexes/HEX          the digests of the indexes from which this image was pulled
 //! ROOT/tmp/                 work in progress, emptied at every start
@@ -21,6 +22,7 @@ mod gc;
 mod indexes;
 mod read;
 mod room;
+mod split;
 mod staging;
 
 pub use blob::BlobWriter;
@@ -126,9 +128,19 @@ pub struct Usage {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Record {
     unpacked_bytes: u64,
+    /// Of these, the bytes of hard links to the files of earlier layers.
+    #[serde(default)]
+    shared_bytes: u64,
     entries: u64,
     #[serde(default)]
     implied_parents: unpack::ImpliedParents,
+}
+
+impl Record {
+    /// A shared file counts for the layer that had it first.
+    fn own_bytes(&self) -> u64 {
+        self.unpacked_bytes.saturating_sub(self.shared_bytes)
+    }
 }
 
 impl Store {
@@ -260,7 +272,7 @@ impl Store {
                 blobs: blobs.len(),
                 blob_bytes: blobs.iter().map(|blob| self.blob_size(blob)).sum(),
                 layers: layers.len(),
-                unpacked_bytes: layers.iter().map(|layer| self.record(layer).unpacked_bytes).sum(),
+                unpacked_bytes: layers.iter().map(|layer| self.record(layer).own_bytes()).sum(),
             })
         };
 
@@ -340,6 +352,12 @@ impl Store {
 
     fn blob_size(&self, digest: &Digest) -> u64 {
         fs::metadata(self.blob_path(digest)).map_or(0, |metadata| metadata.len())
+    }
+
+    /// The size of a blob for its readers, in whichever form it is stored.
+    fn stored_size(&self, digest: &Digest) -> Option<u64> {
+        let whole = fs::metadata(self.blob_path(digest)).ok().filter(fs::Metadata::is_file);
+        whole.map(|metadata| metadata.len()).or_else(|| self.joined_size(digest))
     }
 
     /// A missing record reads as empty, which only understates the layer's size.

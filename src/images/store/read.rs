@@ -5,7 +5,7 @@ use super::super::streams::Hashed;
 use super::Store;
 use nodectl_model::ids::Digest;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 
 /// A streaming blob reader. The final read fails if the bytes on disk do not match the digest.
 pub struct BlobReader {
@@ -19,7 +19,7 @@ pub struct BlobReader {
 impl Store {
     /// Whether the store has the blob's bytes.
     pub fn has_blob(&self, digest: &Digest) -> bool {
-        self.blob_path(digest).is_file()
+        self.stored_size(digest).is_some()
     }
 
     /// Whether the blob's bytes on disk are those of its digest.
@@ -35,7 +35,7 @@ impl Store {
         }
     }
 
-    /// Verifies a blob, and gives it a second name on the store's file system.
+    /// Verifies a blob, and gives it a second name on the store's file system. A split one is copied.
     ///
     /// # Errors
     /// The blob is missing or damaged, or the link cannot be made.
@@ -43,8 +43,11 @@ impl Store {
         let mut reader = self.read_blob_from(digest, 0)?;
         while !reader.next(256 * 1024)?.is_empty() {}
 
-        std::fs::hard_link(self.blob_path(digest), link)
-            .map_err(|error| Error::from_io(format!("link blob {digest}"), error, self.root()))
+        let linked = match std::fs::hard_link(self.blob_path(digest), link) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => copy_whole(reader.file, link),
+            linked => linked,
+        };
+        linked.map_err(|error| Error::from_io(format!("link blob {digest}"), error, self.root()))
     }
 
     /// Removes a damaged blob, so that a good one can take its place.
@@ -52,6 +55,7 @@ impl Store {
         let _names = self.names();
         tracing::warn!(%digest, "a blob of the image store was damaged: it is fetched again");
         let _ = std::fs::remove_file(self.blob_path(digest));
+        let _ = std::fs::remove_file(self.split_path(digest));
     }
 
     /// Opens the blob at `offset`. The skipped bytes are hashed too, so that the whole blob is verified.
@@ -60,7 +64,7 @@ impl Store {
     /// [`Error::NotFound`], or the offset is past the end.
     pub fn read_blob_from(&self, digest: &Digest, offset: u64) -> Result<BlobReader, Error> {
         let io = |error| Error::from_io(format!("read blob {digest}"), error, self.root());
-        let file = File::open(self.blob_path(digest)).map_err(|error| match error.kind() {
+        let file = self.open_blob(digest).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => Error::NotFound(digest.clone()),
             _ => io(error),
         })?;
@@ -94,6 +98,11 @@ impl Store {
 
         Ok(reader)
     }
+}
+
+fn copy_whole(mut file: File, path: &std::path::Path) -> io::Result<()> {
+    file.rewind()?;
+    io::copy(&mut file, &mut File::create_new(path)?).map(drop)
 }
 
 impl BlobReader {

@@ -3,15 +3,20 @@
 use super::super::document::Layer;
 use super::super::error::{Doing, Fault, refuse};
 use super::super::limits::Limits;
-use super::super::streams::{digest_bytes, pass_layer, skip_archive};
-use super::super::unpack::{Unpacked, unpack};
-use super::{Key, Pin, Record, Store, remove_tree, sync_dir};
+use super::super::streams::{HashingWriter, digest_bytes, pass_layer, skip_archive};
+use super::super::unpack::{Earlier, Unpacked, unpack};
+use super::{Key, Pin, Record, Store, remove_tree, split, sync_dir};
 use nodectl_model::ids::Digest;
 use std::fs::{self, DirBuilder, File};
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+
+/// An archive is split if it shares at least this fraction of its size. Splitting costs time for all of it.
+const SPLIT_SHARE_MIN: u64 = 8;
+/// About the header and the padding of a file in an archive, which splitting also saves.
+const ARCHIVE_ENTRY_BYTES: u64 = 768;
 
 pub(crate) struct Staging {
     store: Store,
@@ -55,17 +60,15 @@ impl Staging {
     /// Pins the layer's blob and returns whether the store has it.
     pub fn has_blob(&mut self, layer: &Layer) -> Result<bool, Fault> {
         self.pins.push(self.store.pin_keys([Key::Blob(layer.blob.clone())].into()));
-        match fs::metadata(self.store.blob_path(&layer.blob)) {
-            Ok(metadata) if metadata.len() != layer.blob_bytes => {
+        match self.store.stored_size(&layer.blob) {
+            Some(size_bytes) if size_bytes != layer.blob_bytes => {
                 refuse!(
-                    "wrong size: layer {} has {} bytes, its descriptor says {}",
+                    "wrong size: layer {} has {size_bytes} bytes, its descriptor says {}",
                     layer.blob,
-                    metadata.len(),
                     layer.blob_bytes
                 )
             }
-            Ok(_) => Ok(true),
-            Err(_) => Ok(false),
+            size_bytes => Ok(size_bytes.is_some()),
         }
     }
 
@@ -77,7 +80,7 @@ impl Staging {
 
     /// Whether the layer was staged before, as another layer of the same image.
     pub fn has_staged(&self, layer: &Layer) -> bool {
-        self.blob_path(&layer.blob).exists()
+        self.blob_path(&layer.blob).exists() || self.split_path(&layer.blob).exists()
     }
 
     /// Adds a small blob.
@@ -114,6 +117,44 @@ impl Staging {
         self.read_layer(layer, File::open(&blob).doing(making)?, None, unpacking, limits)
     }
 
+    /// As [`Self::adopt_layer`], for an uncompressed layer that shares its unchanged files with the `earlier` ones.
+    pub fn adopt_built_layer(
+        &self,
+        layer: &Layer,
+        path: &Path,
+        earlier: &[Digest],
+        limits: &Limits,
+    ) -> Result<(), Fault> {
+        let making = || format!("make layer {}", layer.diff_id);
+        let directories: Vec<PathBuf> = earlier.iter().map(|id| self.store.layer_dir(id)).collect();
+        let mut earlier = Earlier::open(&directories);
+        pass_layer(layer, File::open(path).doing(making)?, None, limits, |plain| {
+            self.unpack_into(&layer.diff_id, plain, &[], &mut earlier, limits)
+        })?;
+
+        let saved_bytes = earlier.shared_bytes() + earlier.shared.len() as u64 * ARCHIVE_ENTRY_BYTES;
+        if saved_bytes > layer.blob_bytes / SPLIT_SHARE_MIN
+            && self.split(layer, path, &earlier).doing(making)?
+        {
+            return Ok(());
+        }
+        fs::rename(path, self.blob_path(&layer.blob)).doing(making)
+    }
+
+    /// Stages the split form of an archive, unless that would not give the same bytes again.
+    fn split(&self, layer: &Layer, archive: &Path, earlier: &Earlier) -> io::Result<bool> {
+        let path = self.split_path(&layer.blob);
+        split::write(File::open(archive)?, &earlier.shared, File::create_new(&path)?)?;
+
+        let mut joined = HashingWriter::new(io::sink());
+        split::join(File::open(&path)?, &self.layer_dir(&layer.diff_id), &mut joined)?;
+        let is_exact = joined.finish().1 == layer.blob;
+        if !is_exact {
+            fs::remove_file(&path)?;
+        }
+        Ok(is_exact)
+    }
+
     /// Checks both digests of a layer whose blob the store has.
     pub fn verify_layer(&self, layer: &Layer, limits: &Limits) -> Result<(), Fault> {
         let blob = self.store.open_blob(&layer.blob).doing(|| format!("open blob {}", layer.blob))?;
@@ -133,9 +174,10 @@ impl Staging {
         lower: &[PathBuf],
         limits: &Limits,
     ) -> Result<Unpacked, Fault> {
-        let blob = File::open(self.store.blob_path(&layer.blob));
-        let blob = blob.doing(|| format!("open blob {}", layer.blob))?;
-        pass_layer(layer, blob, None, limits, |plain| self.unpack_into(id, plain, lower, limits))
+        let blob = self.store.open_blob(&layer.blob).doing(|| format!("open blob {}", layer.blob))?;
+        pass_layer(layer, blob, None, limits, |plain| {
+            self.unpack_into(id, plain, lower, &mut Earlier::default(), limits)
+        })
     }
 
     fn read_layer(
@@ -147,7 +189,7 @@ impl Staging {
         limits: &Limits,
     ) -> Result<Unpacked, Fault> {
         pass_layer(layer, source, copy, limits, |plain| match unpacking {
-            true => self.unpack_into(&layer.diff_id, plain, &[], limits),
+            true => self.unpack_into(&layer.diff_id, plain, &[], &mut Earlier::default(), limits),
             false => skip_archive(plain).map(|()| Unpacked::default()),
         })
     }
@@ -157,15 +199,21 @@ impl Staging {
         id: &Digest,
         archive: &mut dyn Read,
         lower: &[PathBuf],
+        earlier: &mut Earlier,
         limits: &Limits,
     ) -> Result<Unpacked, Fault> {
         let making = || format!("make layer {id}");
         let dir = self.layer_dir(id);
         DirBuilder::new().mode(0o700).create(&dir).doing(making)?;
         let (unpacked, implied_parents) =
-            unpack(archive, File::open(&dir).doing(making)?.as_fd(), lower, limits)?;
-        let record = Record { unpacked_bytes: unpacked.bytes, entries: unpacked.entries, implied_parents };
-        let record = serde_json::to_vec(&record).map_err(std::io::Error::from).doing(making)?;
+            unpack(archive, File::open(&dir).doing(making)?.as_fd(), lower, earlier, limits)?;
+        let record = Record {
+            unpacked_bytes: unpacked.bytes,
+            shared_bytes: earlier.shared_bytes(),
+            entries: unpacked.entries,
+            implied_parents,
+        };
+        let record = serde_json::to_vec(&record).map_err(io::Error::from).doing(making)?;
         fs::write(self.record_path(id), record).doing(making)?;
         Ok(unpacked)
     }
@@ -189,6 +237,7 @@ impl Staging {
         let mut names = self.store.names();
 
         // Records first: a directory without one appears empty, while a stray record is harmless.
+        // A split archive needs its directory, and sorts after it.
         let (records, dirs): (Vec<_>, Vec<_>) = layers.into_iter().partition(|name| name.ends_with(".json"));
         for name in records.iter().chain(&dirs) {
             put(&self.dir.join("layers").join(name), &root.join("layers").join(name))?;
@@ -227,6 +276,9 @@ impl Staging {
     }
     fn layer_dir(&self, diff_id: &Digest) -> PathBuf {
         self.dir.join("layers").join(diff_id.hex())
+    }
+    fn split_path(&self, digest: &Digest) -> PathBuf {
+        self.layer_dir(digest).with_extension(split::EXTENSION)
     }
     fn record_path(&self, diff_id: &Digest) -> PathBuf {
         self.dir.join("layers").join(format!("{}.json", diff_id.hex()))

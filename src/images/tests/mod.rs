@@ -9,6 +9,7 @@ mod hostile;
 mod pull;
 mod random;
 mod reuse;
+mod sharing;
 mod store;
 mod tools;
 

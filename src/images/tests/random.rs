@@ -94,7 +94,7 @@ proptest! {
             std::fs::create_dir(at.join("layer")).unwrap();
             let dir = std::fs::File::open(at.join("layer")).unwrap();
             let archive = next.clone().end();
-            let result = unpack::unpack(&mut archive.as_slice(), dir.as_fd(), &[], &Limits::default());
+            let result = unpack::unpack(&mut archive.as_slice(), dir.as_fd(), &[], &mut unpack::Earlier::default(), &Limits::default());
             prop_assert_eq!(outside(at), before.clone());
             if result.is_ok() {
                 good = next;

@@ -7,6 +7,7 @@ use super::timespec;
 use nodectl_base::trial;
 use rustix::fs::{self, AtFlags, Gid, Mode, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
+use std::fs::File;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt;
 
@@ -56,6 +57,32 @@ pub(super) fn set_on_descriptor(fd: BorrowedFd<'_>, entry: &Entry) -> Result<(),
         set_xattr(fd, entry, name, value)?;
     }
     Ok(())
+}
+
+/// Whether a file has exactly the size, owner, mode, time and extended attributes that the entry would get.
+pub(super) fn are_set(file: &File, entry: &Entry) -> bool {
+    let Ok(metadata) = file.metadata() else { return false };
+    let (uid, gid) = owner(entry);
+    metadata.len() == entry.size
+        && (metadata.mtime(), metadata.mtime_nsec()) == (entry.mtime.0, i64::from(entry.mtime.1))
+        && metadata.mode() & 0o7777 == permissions(entry).as_raw_mode()
+        && uid.is_none_or(|uid| uid.as_raw() == metadata.uid())
+        && gid.is_none_or(|gid| gid.as_raw() == metadata.gid())
+        && has_xattrs(file, entry)
+}
+
+/// Longer names and values than the buffer holds count as different.
+fn has_xattrs(file: &File, entry: &Entry) -> bool {
+    let mut buffer = [0u8; 256];
+    let Ok(length) = fs::flistxattr(file, &mut buffer[..]) else { return false };
+    let count = buffer[..length].split(|byte| *byte == 0).filter(|name| is_kept(name)).count();
+
+    let mut wanted = entry.xattrs.iter().filter(|(name, _)| is_kept(name));
+    count == wanted.clone().count()
+        && wanted.all(|(name, value)| {
+            let length = fs::fgetxattr(file, &name[..], &mut buffer[..]);
+            length.is_ok_and(|length| buffer[..length] == value[..])
+        })
 }
 
 /// Owner, mode and time of a link or a fifo. A link has no mode; extended attributes are dropped.

@@ -14,9 +14,11 @@
 //! * Missing parents are owned by root with mode 0755, unless a lower layer has them (`lower.rs`).
 
 mod attributes;
+mod earlier;
 mod lower;
 mod root;
 
+pub(crate) use earlier::{Earlier, SharedFile};
 pub(crate) use lower::ImpliedParents;
 
 use super::error::{Doing, Fault, refuse, shown};
@@ -43,16 +45,18 @@ pub(crate) struct Unpacked {
 
 /// Unpacks the archive from `source` into the empty directory `into`, reading to the end. After an error the
 /// caller must remove the partial content of `into`. `lower` lists the directories of the layers below, top
-/// first, and may be empty.
+/// first, and may be empty. The files that `earlier` has too become hard links.
 pub fn unpack(
     source: &mut dyn Read,
     into: BorrowedFd<'_>,
     lower: &[PathBuf],
+    earlier: &mut Earlier,
     limits: &Limits,
 ) -> Result<(Unpacked, ImpliedParents), Fault> {
     let mut reader = Reader::new(source, limits, limits.max_layer_entries);
     let mut unpacker = Unpacker {
         root: Root::new(into, lower, limits)?,
+        earlier,
         limits,
         skipped_devices: BTreeSet::new(),
         so_far: Unpacked::default(),
@@ -69,6 +73,7 @@ pub fn unpack(
 
 struct Unpacker<'a> {
     root: Root<'a>,
+    earlier: &'a mut Earlier,
     limits: &'a Limits,
     /// Hard links to these are skipped too.
     skipped_devices: BTreeSet<Vec<u8>>,
@@ -115,7 +120,7 @@ impl Unpacker<'_> {
             Kind::Folder => self.make_dir(entry, &parent, name),
             Kind::File => {
                 self.root.remove(dir, name)?;
-                self.make_file(entry, dir, name, reader)
+                self.make_file(entry, &parent, name, reader)
             }
             Kind::Symlink => {
                 paths::check_symlink_target(&entry.link, self.limits)?;
@@ -149,16 +154,31 @@ impl Unpacker<'_> {
     fn make_file(
         &mut self,
         entry: &Entry,
-        dir: BorrowedFd<'_>,
+        parent: &Directory,
         name: &[u8],
         reader: &mut Reader<'_, impl Read>,
     ) -> Result<(), Fault> {
         self.count_bytes(entry.real_size())?;
+        let mut candidate = self.earlier.find(parent, name, entry);
+        if let Some(candidate) = &mut candidate {
+            candidate.compare(reader, &mut self.buffer)?;
+            if self.earlier.link(candidate, parent, name, entry) {
+                return Ok(());
+            }
+        }
+
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = fs::openat(dir, name, flags, Mode::from_raw_mode(0o600))
+        let file = fs::openat(parent, name, flags, Mode::from_raw_mode(0o600))
             .doing(|| format!("make file {}", shown(name)))?;
         let mut file = File::from(file);
-        self.write_payload(entry, &mut file, reader)?;
+        match candidate {
+            Some(candidate) => {
+                let writing = || format!("write {}", shown(&entry.path));
+                let written_bytes = candidate.write_consumed(&mut file).doing(writing)?;
+                self.copy(&mut file, entry.size - written_bytes, reader).doing_with(writing)?;
+            }
+            None => self.write_payload(entry, &mut file, reader)?,
+        }
         attributes::set_on_descriptor(file.as_fd(), entry)?;
         attributes::set_time_on_descriptor(file.as_fd(), entry.mtime)
     }

@@ -120,7 +120,7 @@ impl<'a> Root<'a> {
         if path.is_empty() {
             return Some(self.root.clone());
         }
-        let fd = fs::openat2(&self.root.fd, path, FOLDER, Mode::empty(), NO_LINKS).ok()?;
+        let fd = open_below(self.root.as_fd(), path)?;
         Some(Rc::new(Directory { fd, path: path.to_vec() }))
     }
 
@@ -260,6 +260,11 @@ impl<'a> Root<'a> {
 
         Ok(implied)
     }
+}
+
+/// Opens a directory, unless its path has a symbolic link.
+pub(super) fn open_below(root: BorrowedFd<'_>, path: &[u8]) -> Option<OwnedFd> {
+    fs::openat2(root, path, FOLDER, Mode::empty(), NO_LINKS).ok()
 }
 
 pub(super) fn stat_entry(dir: BorrowedFd<'_>, name: &[u8]) -> Result<ExistingEntry, Fault> {
