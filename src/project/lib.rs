@@ -10,6 +10,7 @@ pub mod dotenv;
 pub mod file_list;
 pub mod git_ignore;
 pub mod glob;
+pub mod hash_cache;
 pub mod ignore;
 pub mod label;
 pub mod languages;

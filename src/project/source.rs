@@ -3,12 +3,12 @@
 use super::build_access;
 use super::file_list::{self, Body, Header, KnownFiles};
 use super::git_ignore::GitIgnore;
+use super::hash_cache::{HashCache, Stamp};
 use super::ignore::Ignore;
 pub use super::languages::recognizes as suits_buildpack;
 use super::listing::{self, Listing};
 use super::own_output::is_own_output;
 use nodectl_model::syntax::text;
-use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -29,8 +29,8 @@ const CHECKOUT_BITS: u32 = 0o2022;
 pub struct Context {
     root: PathBuf,
     entries: Vec<(PathBuf, Metadata)>,
-    /// Those that [`Context::content_hashes`] has computed.
-    file_hashes: OnceLock<BTreeMap<PathBuf, file_list::Hash>>,
+    /// Those that [`Context::content_hashes`] has computed, by the position of their entries.
+    file_hashes: OnceLock<Vec<Option<file_list::Hash>>>,
     pub size_bytes: u64,
     /// A reason why it may have other files than the user expects.
     pub warning: Option<String>,
@@ -200,7 +200,7 @@ impl Context {
 
                 if is_included && (kind.is_dir() || kind.is_file() || kind.is_symlink()) {
                     check_depth(&path)?;
-                    let metadata = entry.metadata().map_err(at(&entry.path()))?;
+                    let metadata = entry.metadata().map_err(|error| at(&entry.path())(error))?;
                     if is_own_output(&metadata) {
                         continue;
                     }
@@ -244,31 +244,37 @@ impl Context {
     /// Hashes the names, modes and contents of the files, but not their times or owners, nor `.git`, which
     /// differs between clones.
     pub fn content_hashes(&self) -> io::Result<ContentHashes> {
-        let is_history = |name: &Path| name.iter().any(|part| part == ".git");
-        let mut entries: Vec<_> = self.entries.iter().filter(|(name, _)| !is_history(name)).collect();
-        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        let keys: Vec<Vec<u8>> = self.entries.iter().map(|(name, _)| order_key(name)).collect();
+        let is_history = |key: &[u8]| key.split(|byte| *byte == 0).any(|part| part == b".git");
+        let mut positions: Vec<usize> = (0..keys.len()).filter(|&at| !is_history(&keys[at])).collect();
+        positions.sort_by_key(|&at| &keys[at]);
 
         let mut portable = blake3::Hasher::new();
         let mut exact = blake3::Hasher::new();
-        let mut file_hashes = BTreeMap::new();
-        for (name, metadata) in entries {
-            let path = self.root.join(name);
-            let mut content = blake3::Hasher::new();
-            if metadata.is_symlink() {
-                content.update(fs::read_link(&path).map_err(at(&path))?.as_os_str().as_encoded_bytes());
+        let mut cache = HashCache::of_user(&self.root, self.entries.len());
+        let mut file_hashes = vec![None; self.entries.len()];
+        for position in positions {
+            let (name, metadata) = &self.entries[position];
+            let path = || self.root.join(name);
+            let content = if metadata.is_symlink() {
+                fs::read_link(path()).map(|target| blake3::hash(target.as_os_str().as_encoded_bytes()).into())
             } else if metadata.is_file() {
-                content.update_reader(File::open(&path).map_err(at(&path))?).map_err(at(&path))?;
-                file_hashes.insert(name.clone(), content.finalize().into());
-            }
+                cache.hash(Stamp::of(metadata), path)
+            } else {
+                Ok(blake3::hash(b"").into())
+            };
+            let content: file_list::Hash = content.map_err(|error| at(&path())(error))?;
+            file_hashes[position] = Some(content);
 
             let mode = metadata.mode();
             let ignored_bits = if metadata.is_symlink() { 0o777 } else { CHECKOUT_BITS };
             for (hasher, mode) in [(&mut portable, mode & !ignored_bits), (&mut exact, mode)] {
                 hasher.update(name.as_os_str().as_encoded_bytes()).update(&[0]);
-                hasher.update(&mode.to_le_bytes()).update(content.finalize().as_bytes());
+                hasher.update(&mode.to_le_bytes()).update(&content);
             }
         }
 
+        cache.save();
         self.file_hashes.get_or_init(|| file_hashes);
         Ok(ContentHashes { portable: portable.finalize(), exact: exact.finalize() })
     }
@@ -279,16 +285,19 @@ impl Context {
 
     /// Writes the [`file_list`].
     pub fn write_list(&self, known: &KnownFiles, output: &mut dyn Write) -> io::Result<()> {
+        let cache = || HashCache::of_user(&self.root, self.entries.len());
+        let mut opened = None;
         // A directory is scanned after it is listed, so parents come first.
-        for (name, metadata) in &self.entries {
+        for (position, (name, metadata)) in self.entries.iter().enumerate() {
             let path = self.root.join(name);
-            let computed = self.file_hashes.get().and_then(|hashes| hashes.get(name).copied());
+            let computed = self.file_hashes.get().and_then(|hashes| hashes[position]);
             let body = if metadata.is_symlink() {
                 fs::read_link(&path).map(Body::Link)
             } else if metadata.is_dir() {
                 Ok(Body::Directory)
             } else {
-                known.body(metadata.len(), || computed.map_or_else(|| file_list::hash_file(&path), Ok))
+                let look_up = || opened.get_or_insert_with(cache).hash(Stamp::of(metadata), || path.clone());
+                known.body(metadata.len(), || computed.map_or_else(look_up, Ok))
             };
 
             let body = body.map_err(at(&path))?;
@@ -299,6 +308,10 @@ impl Context {
                 body,
             };
             header.write(&path, output).map_err(at(&path))?;
+        }
+
+        if let Some(cache) = opened {
+            cache.save();
         }
         file_list::write_end(output)
     }
@@ -341,6 +354,17 @@ fn read_rules(root: &Path, file: &Path, parse: fn(&str) -> Result<Ignore, String
 
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::other(format!("could not read {}: {error}", path.display()))
+}
+
+/// Sorts as the relative path does, parents first, but compares many times faster.
+pub fn order_key(path: &Path) -> Vec<u8> {
+    let mut key = path.as_os_str().as_encoded_bytes().to_vec();
+    for byte in &mut key {
+        if *byte == b'/' {
+            *byte = 0;
+        }
+    }
+    key
 }
 
 /// Removes `.`, `..` and the leading slash without reading the disk. `..` stops at the root.

@@ -4,6 +4,7 @@
 use crate::failure::Failure;
 use nodectl_project::file_list::{self, Body, Header, KnownFiles};
 use nodectl_project::git_ignore::GitIgnore;
+use nodectl_project::hash_cache::{HashCache, Stamp};
 use nodectl_project::own_output::is_own_output;
 use nodectl_project::source::{check_depth, check_site_size};
 use nodectl_project::staticfile::{self, AUTH_FILE};
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 /// The entries to pack, in order.
 #[derive(Debug)]
 pub struct Folder {
+    root: PathBuf,
     entries: Vec<Entry>,
     pub total_bytes: u64,
     /// Names that were left out.
@@ -40,6 +42,7 @@ enum Kind {
     File {
         bytes: u64,
         executable: bool,
+        stamp: Stamp,
     },
 }
 
@@ -64,6 +67,7 @@ impl Folder {
     pub fn scan(root: &Path, choice: Choice) -> anyhow::Result<Self> {
         let real = fs::canonicalize(root).map_err(|error| cannot_read(root, &error))?;
         let mut dir = Self {
+            root: real.clone(),
             entries: Vec::new(),
             total_bytes: 0,
             left_out: Vec::new(),
@@ -92,17 +96,20 @@ impl Folder {
 
     /// Writes the [`file_list`] of a site, whose image has neither modes nor times.
     pub fn write_list(&self, known: &KnownFiles, writer: &mut dyn Write) -> anyhow::Result<()> {
+        let mut cache = HashCache::of_user(&self.root, self.entries.len());
         for Entry { name, source, kind } in &self.entries {
             let body = match *kind {
                 Kind::Folder => Ok(Body::Directory),
                 Kind::Marker => Ok(Body::Content(0)),
-                Kind::File { bytes, .. } => known.body(bytes, || file_list::hash_file(source)),
+                Kind::File { bytes, stamp, .. } => known.body(bytes, || cache.hash(stamp, || source.clone())),
             };
             let header = body.map(|body| Header { path: name.clone(), mode: 0o755, modified: 0, body });
             header
                 .and_then(|header| header.write(source, writer))
                 .map_err(|error| cannot_read(source, &error))?;
         }
+
+        cache.save();
         Ok(file_list::write_end(writer)?)
     }
 
@@ -131,7 +138,7 @@ impl Folder {
                     header.set_size(0);
                     tar.append_data(&mut header, &entry.name, io::empty())?;
                 }
-                Kind::File { bytes, executable } => {
+                Kind::File { bytes, executable, .. } => {
                     header.set_entry_type(tar::EntryType::Regular);
                     header.set_mode(if executable { 0o755 } else { 0o644 });
                     header.set_size(bytes);
@@ -165,7 +172,7 @@ impl Scan<'_> {
     ) -> anyhow::Result<()> {
         let list = || -> io::Result<Vec<fs::DirEntry>> { fs::read_dir(source)?.collect() };
         let mut children = list().map_err(|error| cannot_read(source, &error))?;
-        children.sort_by_key(fs::DirEntry::file_name);
+        children.sort_by_cached_key(fs::DirEntry::file_name);
 
         for child in children {
             let (source, name) = (child.path(), name.join(child.file_name()));
@@ -199,8 +206,12 @@ impl Scan<'_> {
         name: PathBuf,
         above: &mut Vec<PathBuf>,
     ) -> anyhow::Result<()> {
-        let real = fs::canonicalize(&source).map_err(|error| cannot_read(&source, &error))?;
-        if !real.starts_with(self.root) {
+        // The directory has no link in its path, so only a link needs the many system calls of resolving it.
+        let metadata = fs::symlink_metadata(&source).map_err(|error| cannot_read(&source, &error))?;
+        let is_link = metadata.is_symlink();
+        let real = if is_link { fs::canonicalize(&source) } else { Ok(source.clone()) };
+        let real = real.map_err(|error| cannot_read(&source, &error))?;
+        if is_link && !real.starts_with(self.root) {
             return Err(Failure::new(format!(
                 "symlink {} points outside the directory, to {}",
                 source.display(),
@@ -210,12 +221,13 @@ impl Scan<'_> {
             .into());
         }
 
-        if real != source && self.is_ignored(&real)? {
+        if is_link && self.is_ignored(&real)? {
             into.ignored.push(name.display().to_string());
             return Ok(());
         }
 
-        let metadata = fs::metadata(&real).map_err(|error| cannot_read(&source, &error))?;
+        let metadata = if is_link { fs::metadata(&real) } else { Ok(metadata) };
+        let metadata = metadata.map_err(|error| cannot_read(&source, &error))?;
         if metadata.is_dir() {
             if above.contains(&real) {
                 return Err(Failure::new(format!(
@@ -234,7 +246,7 @@ impl Scan<'_> {
             into.entries.push(Entry {
                 name,
                 source: real,
-                kind: Kind::File { bytes, executable: is_executable(&metadata) },
+                kind: Kind::File { bytes, executable: is_executable(&metadata), stamp: Stamp::of(&metadata) },
             });
         } else {
             // Sockets, pipes and devices cannot be sent, and the output of this command is no page.
