@@ -2,15 +2,17 @@
 //!
 //! ```text
 //! ROOT/ID/data/        the content
-//! ROOT/ID/entry.json   key, size and last use; written only after the content was synced
+//! ROOT/ID/entry.json   key, size and last use; written only after the content was synced, unless it is a mirror
 //! ```
 //! A directory without `entry.json` is temporary or incomplete, and is deleted at the next start.
 
 use super::layer;
 use super::mirror::Index;
 use nodectl_base::clock;
+use nodectl_model::ids::Digest;
 use nodectl_runtime::remove_all;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
@@ -18,11 +20,15 @@ use std::{fs, io};
 const RECORD_FILE: &str = "entry.json";
 /// Bounds the memory of the mirrors' indexes to about 100 MB.
 const MIRRORED_FILES_MAX: usize = 400_000;
+/// About a megabyte of memory.
+const REPLACED_PARTS_MAX: usize = 4096;
 
 pub struct Cache {
     root: PathBuf,
     /// An entry is in use, and safe from eviction, while another reference to it exists.
     entries: Mutex<Vec<Arc<Entry>>>,
+    /// The archives of the parts that [`Cache::replace_parts`] has deleted, by their keys.
+    replaced_parts: Mutex<BTreeMap<String, (String, u64)>>,
 }
 
 /// A cache that is opened on first use, so that a full disk does not keep the node from starting.
@@ -64,11 +70,17 @@ pub(super) struct Record {
     pub size_bytes: u64,
     /// Digest and size of the layer's archive, once it has been exported.
     pub archive: Option<(String, u64)>,
+    /// For a part of a divided `COPY`: the step that used it last.
+    #[serde(default)]
+    step: String,
+    /// For a mirror: those of its index, which is not saved.
+    #[serde(default)]
+    pub built_layers: Vec<Digest>,
     #[serde(skip)]
     is_dirty: bool,
-    /// Set for a mirror, which is never saved.
+    /// For a mirror, unless the node has restarted or needed the memory.
     #[serde(skip)]
-    mirror: Option<Index>,
+    pub index: Option<Index>,
 }
 
 impl Cache {
@@ -84,7 +96,7 @@ impl Cache {
         }
 
         entries.sort_by_key(|entry| entry.record().used_at_ms);
-        Ok(Self { root: root.to_owned(), entries: Mutex::new(entries) })
+        Ok(Self { root: root.to_owned(), entries: Mutex::new(entries), replaced_parts: Mutex::default() })
     }
 
     /// Creates an empty entry that is not in the index.
@@ -116,35 +128,70 @@ impl Cache {
         entry
     }
 
-    /// Removes a mirror from the cache, until its user inserts it again.
-    pub(super) fn take_mirror(&self, key: &str) -> Option<(Entry, Index)> {
-        let mut entries = self.entries();
-        let position = entries.iter().rposition(|entry| is_idle(entry) && entry.record().key == key)?;
-        let entry = Arc::into_inner(entries.remove(position))?;
-        let index = entry.record().mirror.take()?;
-        Some((entry, index))
+    /// Deletes the step's earlier parts, each of which has many files that one of its new `parts` has too.
+    ///
+    /// A part that returns gets its archive back, so that undoing a change gives the same image in spite of new times.
+    pub(super) fn replace_parts(&self, step: &str, parts: &[Arc<Entry>]) {
+        let mut archives = self.replaced_parts.lock().expect("no panic while it is held");
+        for part in parts {
+            let mut record = part.record();
+            let earlier = archives.remove(&record.key);
+            record.archive = record.archive.take().or(earlier);
+            step.clone_into(&mut record.step);
+        }
+
+        let replaced = self.remove_idle(|record| record.step == step);
+        for part in &replaced {
+            let record = part.record();
+            if archives.len() == REPLACED_PARTS_MAX {
+                archives.pop_first();
+            }
+            archives.extend(record.archive.clone().map(|archive| (record.key.clone(), archive)));
+        }
+        // Deleting the parts is slow.
+        drop(archives);
     }
 
-    /// Replaces any other mirror with this key, and evicts the oldest ones if there are too many files.
+    /// Removes a mirror from the cache, until its user inserts it again.
+    pub(super) fn take_mirror(&self, key: &str) -> Option<Entry> {
+        Arc::into_inner(self.remove_idle(|record| record.key == key).pop()?)
+    }
+
+    /// Replaces any other mirror with this key, and drops the oldest indexes if there are too many files.
     pub(super) fn insert_mirror(&self, key: &str, entry: Entry, index: Index) {
+        drop(self.take_mirror(key));
         let mut files = index.len();
-        entry.record().key = key.to_owned();
-        entry.record().used_at_ms = clock::now().unix_ms;
-        entry.record().mirror = Some(index);
+        let mut record = entry.record();
+        record.key = key.to_owned();
+        record.used_at_ms = clock::now().unix_ms;
+        record.size_bytes = index.size_bytes();
+        record.built_layers.clone_from(&index.built_layers);
+        record.index = Some(index);
+        if let Err(error) = entry.write_record(&record) {
+            tracing::warn!(%error, "could not save the copy of a source, which a restart will delete");
+        }
+        drop(record);
 
         let mut entries = self.entries();
-        let count = |entry: &Entry| entry.record().mirror.as_ref().map_or(0, Index::len);
-        files += entries.iter().map(|other| count(other)).sum::<usize>();
-        let evicted = entries.extract_if(.., |other| {
-            let evicts = count(other) > 0 && (files > MIRRORED_FILES_MAX || other.record().key == key);
-            files -= if evicts { count(other) } else { 0 };
-            evicts
-        });
-        let evicted: Vec<_> = evicted.collect();
+        for other in entries.iter().rev() {
+            let mut record = other.record();
+            files += record.index.as_ref().map_or(0, Index::len);
+            if files > MIRRORED_FILES_MAX {
+                record.index = None;
+            }
+        }
         entries.push(Arc::new(entry));
-        // Deleting them is slow.
-        drop(entries);
-        drop(evicted);
+    }
+
+    /// Returns the selected entries that no build is using. Dropping them deletes them.
+    fn remove_idle(&self, is_selected: impl Fn(&Record) -> bool) -> Vec<Arc<Entry>> {
+        let mut entries = self.entries();
+        let removed = entries.extract_if(.., |entry| is_idle(entry) && is_selected(&entry.record()));
+        let removed: Vec<_> = removed.collect();
+        for entry in &removed {
+            let _ = fs::remove_file(entry.directory.join(RECORD_FILE));
+        }
+        removed
     }
 
     /// Makes new and changed entries survive a restart. Entries in use are left for a later call.
@@ -156,7 +203,7 @@ impl Cache {
         let _no_eviction = self.entries();
         for entry in due.iter().filter_map(std::sync::Weak::upgrade) {
             let mut record = entry.record();
-            fs::write(entry.directory.join(RECORD_FILE), serde_json::to_vec(&*record)?)?;
+            entry.write_record(&record)?;
             record.is_dirty = false;
         }
 
@@ -222,6 +269,14 @@ impl Entry {
 
     pub fn data(&self) -> PathBuf {
         self.directory.join("data")
+    }
+
+    pub(super) fn key(&self) -> String {
+        self.record().key.clone()
+    }
+
+    fn write_record(&self, record: &Record) -> io::Result<()> {
+        fs::write(self.directory.join(RECORD_FILE), serde_json::to_vec(record)?)
     }
 
     /// Updates the recorded size after the content changed.

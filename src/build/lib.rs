@@ -151,7 +151,7 @@ fn site_with_index(
     let platform = Platform::of_this_machine();
     // Without a creation time, which would give every build a different digest.
     let document = json!({ "architecture": platform.architecture, "os": platform.os, "config": config });
-    let image = store.extend(&[], &layers, document)?;
+    let image = store.extend_sharing(&[], &layers, &index.built_layers, document)?;
 
     let mut stored = store.image(&image.manifest)?.layers.into_iter();
     if let Some(inputs) = server_inputs
@@ -160,6 +160,7 @@ fn site_with_index(
         inputs.remember(layer);
     }
     index.layers = fingerprints.into_iter().zip(stored.map(|layer| (layer.blob, layer.blob_bytes))).collect();
+    index.built_layers = index.layers.values().map(|(digest, _)| digest.clone()).collect();
     Ok(image)
 }
 

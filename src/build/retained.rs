@@ -50,8 +50,15 @@ pub(crate) fn entrypoint(image: &nodectl_images::Image) -> &[String] {
 
 /// Returns `site` with the hashed files that only `previous` has, or `None` if there are none.
 pub fn add(store: &Store, site: &Digest, previous: &Digest, now_s: u64) -> Result<Option<Imported>> {
-    let new = Tree::open(store.unpack(site)?)?;
-    let old = Tree::open(store.unpack(previous)?)?;
+    let new_layers = store.unpack(site)?;
+    let mut old_layers = store.unpack(previous)?;
+    // The new image has the files of the layers that both share.
+    old_layers.retain(|layer| !new_layers.contains(layer));
+    if old_layers.is_empty() {
+        return Ok(None);
+    }
+    let new = Tree::open(new_layers)?;
+    let old = Tree::open(old_layers)?;
 
     let mut assets = Vec::new();
     for (path, file) in files_below(&old, SITE)? {

@@ -3,6 +3,7 @@
 use super::Error;
 use super::mirror::Index;
 use nodectl_images::Limits;
+use nodectl_project::source::order_key;
 use nodectl_project::staticfile::AUTH_FILE;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
@@ -43,13 +44,13 @@ pub(super) fn read(dir: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
     while let Some(parent) = pending.pop() {
         let listed = dir.join(&parent);
         for entry in fs::read_dir(&listed).map_err(io("list", &listed))? {
-            let entry = entry.map_err(io("list", &listed))?;
+            let entry = entry.map_err(|error| io("list", &listed)(error))?;
             if is_left_out(&entry.file_name()) {
                 continue;
             }
 
             let path = parent.join(entry.file_name());
-            let metadata = entry.metadata().map_err(io("look at", &entry.path()))?;
+            let metadata = entry.metadata().map_err(|error| io("look at", &entry.path())(error))?;
             let size_bytes = if metadata.is_file() { metadata.len() } else { 0 };
             let kind = kind(&root, dir, &path, metadata.file_type())?;
             if kind == ItemKind::Folder {
@@ -64,21 +65,28 @@ pub(super) fn read(dir: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
         }
     }
 
-    items.sort_by(|a, b| a.path.cmp(&b.path));
+    items.sort_by_cached_key(|item| order_key(&item.path));
     Ok(items)
 }
 
 /// Identifies the layer of these items.
 pub(super) fn fingerprint(dir: &Path, items: &[&Item], index: &Index) -> Result<String, Error> {
-    let mut hasher = blake3::Hasher::new();
+    let mut bytes = Vec::new();
     for item in items {
-        hasher.update(format!("{:?}", (&item.path, &item.kind)).as_bytes());
-        if item.kind == ItemKind::File {
-            let file = dir.join(&item.path);
-            hasher.update(&index.hash(&file).map_err(io("read", &file))?);
+        bytes.extend_from_slice(item.path.as_os_str().as_bytes());
+        match &item.kind {
+            ItemKind::Folder => bytes.extend_from_slice(b"\0d"),
+            ItemKind::Link(target) => {
+                bytes.extend([&b"\0l"[..], target.as_os_str().as_bytes(), b"\0"].concat())
+            }
+            ItemKind::File => {
+                let file = dir.join(&item.path);
+                bytes.extend_from_slice(b"\0f");
+                bytes.extend_from_slice(&index.hash(&file).map_err(|error| io("read", &file)(error))?);
+            }
         }
     }
-    Ok(hasher.finalize().to_string())
+    Ok(blake3::hash(&bytes).to_string())
 }
 
 /// Names that start with a dot are tools' and secrets, but for the one that the web uses
@@ -88,13 +96,13 @@ pub(super) fn is_left_out(name: &OsStr) -> bool {
 }
 
 fn kind(root: &File, dir: &Path, path: &Path, kind: fs::FileType) -> Result<ItemKind, Error> {
-    let full = dir.join(path);
-    let not = |problem: &str| Error::NotForASite { path: full.clone(), problem: problem.to_owned() };
+    let not = |problem: &str| Error::NotForASite { path: dir.join(path), problem: problem.to_owned() };
     if kind.is_dir() {
         Ok(ItemKind::Folder)
     } else if kind.is_file() {
         Ok(ItemKind::File)
     } else if kind.is_symlink() {
+        let full = dir.join(path);
         check_link(root, path).map_err(|errno| match errno {
             Errno::XDEV => not("it is a symbolic link out of the directory; copy its target instead"),
             Errno::NOENT => not("it is a dangling symbolic link"),

@@ -3,6 +3,7 @@
 use super::mirror::Mirror;
 use super::{Error, site_with_index, static_site};
 use nodectl_images::{Imported, Limits, Store};
+use nodectl_model::ids::Digest;
 use nodectl_project::source::{UPLOAD_BYTES_MAX, check_depth};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -45,7 +46,24 @@ pub fn static_site_list(
     let file =
         File::open(list).map_err(|source| Error::Io { action: "open", path: list.to_owned(), source })?;
     mirror.update(&mut io::BufReader::new(file), UPLOAD_BYTES_MAX, false).map_err(Error::Upload)?;
-    site_with_index(store, &mirror.directory(), downloads, server, limits, &mut mirror.index)
+
+    let request = format!("site with {downloads:?}");
+    let known = mirror.index.results().get(&request).and_then(|result| result.first().cloned());
+    if let Some(image) = known.and_then(|digest| stored_image(store, &digest)) {
+        return Ok(image);
+    }
+
+    let image = site_with_index(store, &mirror.directory(), downloads, server, limits, &mut mirror.index)?;
+    mirror.index.results().insert(request, vec![image.manifest.to_string()]);
+    Ok(image)
+}
+
+/// `None` if the image has been deleted.
+fn stored_image(store: &Store, digest: &str) -> Option<Imported> {
+    let digest = Digest::new(digest).ok()?;
+    let _pin = store.pin(&digest).ok()?;
+    let image = store.image(&digest).ok()?;
+    store.extend(&image.layers, &[], serde_json::from_slice(&image.config_json).ok()?).ok()
 }
 
 fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {

@@ -50,6 +50,8 @@ pub struct Build {
     pub note: Option<String>,
     /// The context arrives as a list of files, which updates this.
     pub mirror: Option<Mirror>,
+    /// Gets the mirror after a successful build, and may block.
+    pub keep_source: Box<dyn Fn(&Mirror) + Send>,
     pub fetch_image: FetchImage,
     pub fetch_serving: FetchServing,
 }
@@ -65,7 +67,7 @@ impl Runner {
     /// Takes the copy of a source out of the build cache, until it is dropped.
     pub async fn open_mirror(&self, key: String) -> Result<Mirror> {
         let cache = self.cache().await?;
-        blocking(move || Ok(Mirror::open(cache, key)?)).await
+        blocking(move || Mirror::open(cache, key)).await
     }
 
     /// Receives the context from `input`, builds the image, and adds it to the local store.
@@ -123,20 +125,31 @@ struct Job {
 impl Job {
     fn execute(&self, input: Input, mut mirror: Option<Mirror>) -> Result<Imported> {
         let upload = self.cache.temporary()?;
-        let context = &mirror.as_ref().map_or_else(|| upload.data(), Mirror::directory);
+        let mut context = upload.data();
         // Exporting stores each layer twice more: as an archive, and unpacked.
-        let usable_bytes = sandbox::usable_bytes(context, self.runner.images.reclaimable_bytes())?;
+        let usable_bytes = sandbox::usable_bytes(&context, self.runner.images.reclaimable_bytes())?;
         let disk_bytes = self.session.limits.disk_bytes.min(usable_bytes / 3);
         let headroom_bytes = disk_bytes.min(HEADROOM_BYTES_MAX);
         self.runner.images.make_room(headroom_bytes);
-        self.receive_context(input, context, mirror.as_mut(), disk_bytes)
+        self.receive_context(input, &context, mirror.as_mut(), disk_bytes)
             .map_err(|error| error.at("could not receive the build context"))?;
+        match (&mirror, &self.build.method) {
+            // Buildpacks consume their context.
+            (Some(mirror), Method::Buildpack(_)) => mirror.link_into(&context)?,
+            (Some(mirror), _) => context = mirror.directory(),
+            (None, _) => {}
+        }
 
         let options = Options { disk_bytes, ..self.build.options.clone() };
         let no_index = Index::default();
         let index = mirror.as_ref().map_or(&no_index, Mirror::index);
-        let workspace =
-            Workspace { context, index, store: &self.runner.images, cache: &self.cache, executor: self };
+        let workspace = Workspace {
+            context: &context,
+            index,
+            store: &self.runner.images,
+            cache: &self.cache,
+            executor: self,
+        };
         let revision = self.build.revision.as_str();
         let mut image = match &self.build.method {
             Method::Dockerfile { file_name, text } => {
@@ -154,7 +167,13 @@ impl Job {
         }
         self.log("exporting the image");
         self.runner.images.make_room(headroom_bytes);
-        let imported = image.export(workspace.store)?;
+        let imported = match &mut mirror {
+            Some(mirror) => {
+                (self.build.keep_source)(mirror);
+                mirror.export(&image, &self.runner.images)?
+            }
+            None => image.export(&self.runner.images)?,
+        };
         self.check_cancelled()?;
 
         Ok(imported)

@@ -2,12 +2,13 @@
 
 use super::expand::Scope;
 use super::parse::Step;
-use super::{Builder, Image, mode};
+use super::{Builder, Image, Options, mode};
 use crate::cache::Entry;
 use crate::executor::{Failure, Result, fail};
 use crate::glob;
 use crate::ignore::Ignore;
 use crate::layer::{self, Attributes, Node, Owner, Tree, Writer};
+use crate::mirror::Index;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use std::fs::{self, File};
@@ -48,18 +49,30 @@ impl Builder<'_> {
             .transpose()?;
 
         let overrides = Overrides { owner, mode: flag("chmod")? };
-        let scratch = self.workspace.cache.temporary()?;
-        let sources = self.sources(step, scope, patterns, is_add, &scratch.data())?;
         let destination = scope.expand(destination)?;
         let names_directory = matches!(destination.rsplit('/').next(), Some("" | "." | ".."));
-
         let destination = image.absolute(&destination);
+
+        let request = json!([image.id, step.text, scope.variables, destination, owner, self.options.is_plan]);
+        let request = blake3::hash(request.to_string().as_bytes()).to_string();
+        if let Some(layers) = self.unchanged_parts(&request) {
+            self.progress("  cached");
+            return Ok(layers);
+        }
+
+        let scratch = self.workspace.cache.temporary()?;
+        let sources = self.sources(step, scope, patterns, is_add, &scratch.data())?;
         if let [source] = &sources[..]
             && flag("from")?.is_empty()
             && !self.options.is_generated
-            && let Some(parts) = source.divide(image.directories.len())
+            && let Some(groups) = source.divide(image.directories.len())
         {
-            return self.copy_parts(image, &parts, &destination, &overrides);
+            let layers = self.copy_parts(image, source, &groups, &destination, &overrides)?;
+            let Options { cache_namespace, cache_scope, .. } = self.options;
+            let step = format!("{cache_namespace}{cache_scope} {}", step.location);
+            self.workspace.cache.replace_parts(&step, &layers);
+            self.workspace.index.results().insert(request, layers.iter().map(|layer| layer.key()).collect());
+            return Ok(layers);
         }
 
         let fingerprints = sources.iter().map(Source::fingerprint).collect::<Result<Vec<_>>>()?;
@@ -89,27 +102,30 @@ impl Builder<'_> {
         Ok(vec![layer])
     }
 
+    /// The layers that the same request gave, if no file of the context has changed since. No file is looked at.
+    fn unchanged_parts(&self, request: &str) -> Option<Vec<Arc<Entry>>> {
+        let keys = self.workspace.index.results().get(request).filter(|_| !self.options.no_cache)?.clone();
+        keys.iter().map(|key| self.workspace.cache.get(key)).collect()
+    }
+
     /// Gives each part of a directory a layer. None depends on another, so each is cached by itself.
     fn copy_parts(
         &mut self,
         image: &Image,
-        parts: &[Source],
+        source: &Source,
+        groups: &[Vec<usize>],
         destination: &Path,
         overrides: &Overrides,
     ) -> Result<Vec<Arc<Entry>>> {
-        let index = self.workspace.index;
         let mut layers = Vec::new();
         let mut is_all_cached = true;
-        for part in parts {
-            let fingerprint = part.fingerprint_with(|hasher, file| {
-                hasher.update(&index.hash(file)?);
-                Ok(())
-            })?;
+        for group in groups {
+            let fingerprint = source.part_fingerprint(group, self.workspace.index)?;
             let inputs = json!(["copy part", fingerprint, destination, overrides.owner, overrides.mode]);
             let (layer, was_cached) = self.find_or_produce(image, &inputs, |builder, layer| {
                 let mut writer = builder.writer(layer, image)?;
                 writer.parent_owner = overrides.owner.unwrap_or_default();
-                part.write(&mut writer, destination, overrides)?;
+                source.part(group).write(&mut writer, destination, overrides)?;
                 Ok(layer::date_directories(&layer.data())?)
             })?;
             is_all_cached &= was_cached;
@@ -168,7 +184,9 @@ impl Builder<'_> {
         }
 
         sources.retain(|source| source.is_directory() || !excluded.excludes(&source.name));
-        sources.iter_mut().for_each(|source| source.nodes.retain(|(path, _)| !excluded.excludes(path)));
+        if step.flag("exclude").is_some() {
+            sources.iter_mut().for_each(|source| source.nodes.retain(|(path, _)| !excluded.excludes(path)));
+        }
         for (index, heredoc) in step.heredocs.iter().enumerate() {
             let file = scratch.join(format!("heredoc-{index}"));
             fs::write(
@@ -239,30 +257,39 @@ impl Source {
         self.nodes[0].1.metadata.is_dir()
     }
 
-    /// The parts of a large directory, for an image that has `layers` already.
-    fn divide(&self, layers: usize) -> Option<Vec<Self>> {
+    /// The positions of the nodes in each part of a large directory, for an image that has `layers` already.
+    fn divide(&self, layers: usize) -> Option<Vec<Vec<usize>>> {
         let size = |node: &Node| if node.metadata.is_file() { node.metadata.len() } else { 0 };
         let entries: Vec<(&Path, u64)> =
             self.nodes.iter().map(|(path, node)| (path.as_path(), size(node))).collect();
-        let groups = crate::groups::divide(&entries, layers).filter(|_| self.is_directory())?;
+        crate::groups::divide(&entries, layers).filter(|_| self.is_directory())
+    }
 
-        let part = |group: std::collections::BTreeSet<usize>| Self {
-            name: self.name.clone(),
-            nodes: group.into_iter().map(|position| self.nodes[position].clone()).collect(),
-            unpacks: false,
-        };
-        Some(groups.into_iter().map(part).collect())
+    fn part(&self, group: &[usize]) -> Self {
+        let nodes = group.iter().map(|&position| self.nodes[position].clone()).collect();
+        Self { name: self.name.clone(), nodes, unpacks: false }
+    }
+
+    /// As [`Self::fingerprint`], for a part of the context, whose files belong to root and have no capabilities.
+    fn part_fingerprint(&self, group: &[usize], index: &Index) -> Result<String> {
+        let mut bytes = Vec::new();
+        for &position in group {
+            let (name, Node { path, metadata, .. }) = &self.nodes[position];
+            bytes.extend_from_slice(name.as_os_str().as_encoded_bytes());
+            bytes.push(0);
+            bytes.extend_from_slice(&metadata.mode().to_le_bytes());
+            if metadata.is_file() {
+                bytes.extend_from_slice(&index.hash(path)?);
+            } else if metadata.is_symlink() {
+                bytes.extend_from_slice(fs::read_link(path)?.as_os_str().as_encoded_bytes());
+                bytes.push(0);
+            }
+        }
+        Ok(blake3::hash(&bytes).to_string())
     }
 
     /// Hashes names, content, modes and owners. Modification times do not count.
     pub fn fingerprint(&self) -> Result<String> {
-        self.fingerprint_with(|hasher, file| hasher.update_reader(File::open(file)?).map(drop))
-    }
-
-    fn fingerprint_with(
-        &self,
-        add_content: impl Fn(&mut blake3::Hasher, &Path) -> std::io::Result<()>,
-    ) -> Result<String> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(format!("{:?}", (&self.name, self.unpacks)).as_bytes());
         for (name, Node { path, metadata, .. }) in &self.nodes {
@@ -270,7 +297,7 @@ impl Source {
             let target = metadata.is_symlink().then(|| fs::read_link(path)).transpose()?;
             hasher.update(format!("{:?}", (name, metadata.mode(), owner, capabilities, target)).as_bytes());
             if metadata.is_file() {
-                add_content(hasher.update(&metadata.len().to_le_bytes()), path)?;
+                hasher.update(&metadata.len().to_le_bytes()).update_reader(File::open(path)?)?;
             }
         }
 

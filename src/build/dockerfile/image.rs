@@ -82,10 +82,11 @@ impl Image {
             return self.record(step, layers.pop());
         }
 
+        // The parts of a `COPY` follow from their keys, also when they are made again.
         let mut ids = blake3::Hasher::new();
         for layer in layers {
+            ids.update(layer.key().as_bytes());
             self.record(step, Some(layer))?;
-            ids.update(self.id.as_bytes());
         }
         self.id = ids.finalize().to_string();
         Ok(())
@@ -111,6 +112,16 @@ impl Image {
 
     /// Writes the image to the store. It has no creation time, so a cached build keeps its digest.
     pub fn export(&self, store: &Store) -> Result<Imported> {
+        self.export_sharing(store, &[])
+    }
+
+    /// The digests of the layers above the base image, once they are exported.
+    pub(crate) fn added_layers(&self) -> Vec<Digest> {
+        self.added.iter().filter_map(|entry| Some(exported(entry)?.0)).collect()
+    }
+
+    /// As [`Self::export`], with the `earlier` layers of [`Store::extend_sharing`].
+    pub(crate) fn export_sharing(&self, store: &Store, earlier: &[Digest]) -> Result<Imported> {
         if self.directories.is_empty() {
             return Err(Failure("the image is empty: add a COPY or RUN instruction".into()));
         }
@@ -127,14 +138,10 @@ impl Image {
         }
 
         let layers = self.added.iter().map(|entry| NewLayer {
-            known: entry
-                .record()
-                .archive
-                .as_ref()
-                .and_then(|(digest, size)| Some((Digest::new(digest).ok()?, *size))),
+            known: exported(entry),
             write: Box::new(|output| layer::write_tar(&entry.data(), output)),
         });
-        let imported = store.extend(&self.base, &layers.collect::<Vec<_>>(), document)?;
+        let imported = store.extend_sharing(&self.base, &layers.collect::<Vec<_>>(), earlier, document)?;
         for (entry, layer) in
             self.added.iter().zip(&store.image(&imported.manifest)?.layers[self.base.len()..])
         {
@@ -143,4 +150,10 @@ impl Image {
 
         Ok(imported)
     }
+}
+
+/// The digest and size of a layer's archive.
+fn exported(layer: &Entry) -> Option<(Digest, u64)> {
+    let (digest, size_bytes) = layer.record().archive.clone()?;
+    Some((Digest::new(&digest).ok()?, size_bytes))
 }

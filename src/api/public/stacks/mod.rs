@@ -226,6 +226,6 @@ fn no_stack(name: &str) -> Fault {
 }
 
 /// Whether builds in the tenant can refer to a stack.
-pub(super) fn has_stacks(state: &ClusterState, tenant: &TenantName) -> bool {
+fn has_stacks(state: &ClusterState, tenant: &TenantName) -> bool {
     [None, Some(tenant)].into_iter().any(|scope| !state.stacks_of(scope).is_empty())
 }

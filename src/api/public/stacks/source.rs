@@ -20,7 +20,7 @@ use tokio::io::AsyncReadExt;
 
 const CONTEXT_FILE: &str = "context.tar";
 const RECIPE_FILE: &str = "recipe";
-const CHUNK_BYTES: usize = 256 << 10;
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 /// The request that builds the same source again, or the reason that there is none. It holds no secret and
 /// none of the app's variables, which a rebuild reads as they are then.
@@ -127,7 +127,7 @@ impl Spool {
     }
 }
 
-fn not_stored(error: impl std::fmt::Display) -> String {
+pub(super) fn not_stored(error: impl std::fmt::Display) -> String {
     format!("its source could not be stored ({error}): deploy it again")
 }
 

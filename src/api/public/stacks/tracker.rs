@@ -8,7 +8,9 @@ use crate::{Api, Fault, Progress, Secured};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use nodectl_agent::task::{Input, Method, Session};
+use nodectl_base::chunks;
 use nodectl_build::executor::Failure;
+use nodectl_build::mirror::Mirror;
 use nodectl_images::Pin;
 use nodectl_model::ClusterState;
 use nodectl_model::ids::Digest;
@@ -16,6 +18,7 @@ use nodectl_model::resources::Bytes;
 use nodectl_model::stack::{Provenance, StackUse};
 use nodectl_proto::v1::{self, exec_input};
 use std::collections::BTreeMap;
+use std::io::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The provenance is in every release, and no real build comes near this.
@@ -75,13 +78,34 @@ impl Tracker {
         input
             .map(move |message| {
                 if let exec_input::Input::Stdin(data) = &message {
-                    let mut seen = tracker.seen();
-                    let spool = seen.source.take();
-                    seen.source = spool.map(|spool| spool.and_then(|spool| spool.append(data)));
+                    tracker.append(data);
                 }
                 message
             })
             .boxed()
+    }
+
+    /// Copies a context that arrived as a list of files, if the build has used a stack. Blocks.
+    pub fn observe_mirror(&self, mirror: &Mirror) {
+        if self.seen().uses.is_empty() {
+            return;
+        }
+
+        let append = |data: bytes::Bytes| -> io::Result<()> {
+            self.append(&data);
+            let is_kept = matches!(self.seen().source, Some(Ok(_)));
+            if is_kept { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
+        };
+        let mut output = chunks::Writer::new(source::CHUNK_BYTES, append);
+        if let Err(error) = mirror.write_tar(&mut output).and_then(|()| output.flush()) {
+            let mut seen = self.seen();
+            seen.source = seen.source.take().map(|spool| spool.and(Err(source::not_stored(error))));
+        }
+    }
+
+    fn append(&self, data: &[u8]) {
+        let mut seen = self.seen();
+        seen.source = seen.source.take().map(|spool| spool.and_then(|spool| spool.append(data)));
     }
 
     /// Makes the stack or image of this name available on this server.

@@ -2,7 +2,6 @@
 
 use crate::public::images::ImageScope;
 use crate::public::stacks::build::StackJob;
-use crate::public::stacks::has_stacks;
 use crate::public::stacks::tracker::Tracker;
 use crate::public::workloads::configuration::build_secrets;
 use crate::public::workloads::rollout::refusals::environments;
@@ -289,10 +288,9 @@ impl Api {
         if job.is_none() {
             tracker.prepare_source(state, &spec, &method, given_limits);
         }
-        // Buildpacks change their context, and a stack's rebuild needs a whole archive of it.
-        let can_mirror = matches!(method, Method::Dockerfile { .. }) && !has_stacks(state, &tenant);
         let key = format!("{}source of {}", options.cache_namespace, options.cache_scope);
-        let mirror_key = (spec.offers_list && can_mirror).then_some(key);
+        let mirror_key = spec.offers_list.then_some(key);
+        let sources = tracker.clone();
 
         let images = tracker.clone();
         let fetch_image = Box::new(move |name: String| images.base_image(name));
@@ -307,6 +305,7 @@ impl Api {
             is_isolated: preview.is_some() || spec.is_plan,
             note,
             mirror: None,
+            keep_source: Box::new(move |mirror| sources.observe_mirror(mirror)),
             fetch_image,
             fetch_serving,
         };

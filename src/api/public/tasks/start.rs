@@ -207,7 +207,7 @@ impl Api {
         let result = match work {
             Work::Run(run) => runner.run(&run, &session, input, &mut task).await,
             Work::Build { build, tags, tracker, .. } => {
-                let input = tracker.observe(input);
+                let input = if build.mirror.is_some() { input } else { tracker.observe(input) };
                 match runner.build(build, &session, input).await {
                     Ok(image) => {
                         let extended = Box::pin(self.carry_over(&tenant, &task.owner, &image.manifest)).await;
