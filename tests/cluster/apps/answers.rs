@@ -177,6 +177,31 @@ fn release_on_a_volume_stays_for_its_writes_or_its_maintenance_page() {
 
 #[test]
 #[ignore = "long: just test-full"]
+fn release_that_fails_its_command_stays_on_a_volume_that_it_has_written() {
+    on_own_network(|| {
+        let node = Node::start();
+        let dir = node.data.parent().expect("a directory");
+        let deploy = |check: &str, grace: &str| {
+            let health =
+                format!("{{ command = ['sh', '-c', '{check}'], timeout = '30s', grace = '{grace}' }}");
+            let rest = format!("volumes = ['data:/data']\nstop = {{ grace = '1s' }}\nhealth = {health}");
+            node.run(&["deploy", "-f", &manifest(dir, "", &rest)])
+        };
+        node.ok(&["image", "load", &archive(dir)]);
+        assert_ends(&deploy("exit 0", "1m"), 0, &["v1 serves"]);
+
+        let command = ["sh", "-c", ": >/data/schema2; exec nc -ll -p 8080 -e /bin/answer"];
+        let newer =
+            image::busybox_with_scripts(dir, "shop:1", &command, &[("bin/answer", ANSWER.to_owned())]);
+        node.ok(&["image", "load", &newer.display().to_string()]);
+        let migrated = deploy("exit 1", "6s");
+        assert_ends(&migrated, 0, &["kept although web fails its checks", "has written to volume"]);
+        wait_until_served_by("v2", 60);
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
 fn baseline_knows_usual_paths_and_the_responses_of_a_busy_instance() {
     const API: &str = "[ $path = / ] && status=404; while [ -e /tmp/busy ]; do sleep 1; done";
 
