@@ -6,9 +6,9 @@ import subprocess
 import sys
 
 
-def nodectl(*words: str) -> subprocess.CompletedProcess[str]:
+def nodectl(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
     command = [sys.argv[1], *words]
-    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600, check=False)
+    return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=600, check=False)
 
 
 def visit(app: str, path: str = "/", status: int = 200) -> str | None:

@@ -5,6 +5,7 @@ A scenario gets a new app, and returns whether all was right. `main.py` runs the
 import json
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,8 @@ COMMANDS = {
 }
 VOLUME = 'volumes = ["data:/data"]'
 OWN_CHECK = 'health = { http = "/", grace = "15s" }'
+COMMAND_CHECK = 'health = { command = ["sh", "-c", "test $FAULT = none"], grace = "15s", start_interval = "1s" }'
+UPTESTS = 'uptests = "/app/uptests"'
 # The data directory's disk. Its floor is a twentieth.
 DISK = Path("disk")
 DISK_BYTES = 6_000_000_000
@@ -55,8 +58,19 @@ class App:
     def serves(self, version: str, path: str = "/", seconds: float = 30) -> bool:
         return eventually(lambda: visit(self.name, path) == version, seconds)
 
-    def browse(self, seconds: float) -> None:
-        eventually(lambda: visit(self.name) == "never", seconds)
+    def browse(self, seconds: float, path: str = "/") -> None:
+        eventually(lambda: visit(self.name, path) == "never", seconds)
+
+    def set_key(self, value: str) -> bool:
+        return nodectl("secret", "set", "KEY", "-a", self.name, stdin=value).returncode == 0
+
+    def fail_for_a_while(self, client: "App") -> bool:
+        """An outage of 25 seconds, during which `client` has visitors."""
+        is_broken = self.shell(": >/tmp/broken")
+        client.browse(25)
+        is_fixed = self.shell("python3 -c \"__import__('os').remove('/tmp/broken')\"")
+        client.browse(15)
+        return is_broken and is_fixed
 
     def other(self, suffix: str) -> "App":
         return App(f"{self.name}-{suffix}", self.server)
@@ -88,6 +102,16 @@ def migration_in_exec_finishes(app: App) -> bool:
         return is_ready and migration.result()
 
 
+def forgotten_exec_raises_an_alert(app: App) -> bool:
+    with ThreadPoolExecutor() as pool:
+        is_ready = app.deploy_with_short_timeout()
+        shell = pool.submit(app.shell, ": >/tmp/lock; until [ -e /tmp/exit ]; do sleep 1; done")
+        app.browse(10)
+        is_noticed = eventually(lambda: has_alert("too-few-replicas", app), 180)
+        app.shell(": >/tmp/exit")
+        return is_ready and is_noticed and shell.result() and app.serves("v1", seconds=120)
+
+
 def deadlock_is_restarted(app: App) -> bool:
     is_locked = app.deploy_with_short_timeout() and app.shell(": >/tmp/lock") and visit(app.name) is None
     return is_locked and app.serves("v1", seconds=120)
@@ -98,17 +122,42 @@ def outage_keeps_the_release(app: App) -> bool:
     url = f"http://{provider.name}.internal/"
     is_ready = provider.deploy("v1") and app.deploy("v1", needs=url)
     app.browse(3)
-    is_ready = is_ready and app.deploy("v2", needs=url) and provider.shell(": >/tmp/broken")
-    app.browse(25)
-    provider.shell("python3 -c \"__import__('os').remove('/tmp/broken')\"")
-    app.browse(15)
-    return is_ready and visit(app.name) == "v2"
+    return is_ready and app.deploy("v2", needs=url) and provider.fail_for_a_while(app) and visit(app.name) == "v2"
+
+
+def outage_keeps_a_new_secret(app: App) -> bool:
+    provider = app.other("provider")
+    is_ready = provider.deploy("v1") and app.deploy("v1", needs=f"http://{provider.name}.internal/")
+    is_rotated = is_ready and app.set_key("leaked") and app.serves("leaked") and app.set_key("fresh")
+    return is_rotated and provider.fail_for_a_while(app) and visit(app.name) == "fresh"
 
 
 def late_errors_are_reverted(app: App) -> bool:
     is_ready = app.deploy("v1")
     app.browse(3)
     return is_ready and app.deploy("v2") and app.shell(": >/tmp/broken") and app.serves("v1", seconds=90)
+
+
+def login_or_moved_page_is_no_fault(app: App) -> bool:
+    is_locked = app.deploy("v1") and app.deploy("v2", fault="login") and visit(app.name, status=401) == "v2"
+    return is_locked and app.deploy("v3", fault="moved") and app.serves("v3", "/items")
+
+
+def release_that_rejects_all_is_refused(app: App) -> bool:
+    return app.deploy("v1") and not app.deploy("v2", fault="rejects") and app.serves("v1")
+
+
+def repeated_failing_url_reverts_nothing(app: App) -> bool:
+    is_ready = app.deploy("v1") and app.serves("v1") and app.deploy("v2")
+    app.browse(45, "/bug")
+    return is_ready and visit(app.name) == "v2"
+
+
+def api_without_a_front_page_is_reverted(app: App) -> bool:
+    is_ready = app.deploy("v1", fault="moved")
+    app.browse(10, "/items")
+    is_broken = is_ready and app.deploy("v2", fault="moved") and app.shell(": >/tmp/broken")
+    return is_broken and app.serves("v1", "/items", seconds=90)
 
 
 def page_calls_its_new_endpoint(app: App) -> bool:
@@ -140,6 +189,22 @@ def own_check_reverts_an_untouched_volume(app: App) -> bool:
     return untouched_volume_is_reverted(app, f"{VOLUME}\n{OWN_CHECK}")
 
 
+def migrated_volume_outweighs_a_command(app: App) -> bool:
+    return migrated_volume_keeps_the_release(app, f"{VOLUME}\n{COMMAND_CHECK}")
+
+
+def command_reverts_an_untouched_volume(app: App) -> bool:
+    return untouched_volume_is_reverted(app, f"{VOLUME}\n{COMMAND_CHECK}")
+
+
+def migrated_volume_outweighs_an_uptest(app: App) -> bool:
+    return migrated_volume_keeps_the_release(app, f"{VOLUME}\nhealth = {{ tcp = true }}\n{UPTESTS}")
+
+
+def uptest_reverts_an_untouched_volume(app: App) -> bool:
+    return untouched_volume_is_reverted(app, f"{VOLUME}\nhealth = {{ tcp = true }}\n{UPTESTS}")
+
+
 def maintenance_page_stays(app: App) -> bool:
     is_set = app.deploy("v1", VOLUME) and nodectl("config", "set", "MAINTENANCE=1", "-a", app.name).returncode == 0
     return is_set and eventually(lambda: visit(app.name, status=503) == "v1", 30)
@@ -150,8 +215,12 @@ def worker(status: int) -> str:
 
 
 def worker_exits_with_0(app: App) -> bool:
+    def seems_ill() -> bool:
+        heading = nodectl("status", app.name).stdout.split()[:2]
+        return heading != [app.name, "running"] or has_alert("crash-loop", app)
+
     is_deployed = app.deploy("v1", worker(0)) and app.deploy("v2", worker(0))
-    return is_deployed and not eventually(lambda: has_alert("crash-loop", app), 30) and visit(app.name) == "v2"
+    return is_deployed and not eventually(seems_ill, 30) and visit(app.name) == "v2"
 
 
 def worker_exits_with_1(app: App) -> bool:
@@ -192,6 +261,18 @@ def only_app_may_use_the_floor(app: App) -> bool:
     return is_ready and is_spared and is_held and app.serves("v1", seconds=15)
 
 
+def slow_writer_may_use_the_floor(app: App) -> bool:
+    """Although it has a neighbour, and has taken most of the space."""
+    is_ready = app.deploy("v1", VOLUME) and app.other("provider").deploy("v1")
+    fill_until(3.3)
+    is_ready = is_ready and app.append((floors_free() - 1.02) * floor_bytes())
+    time.sleep(12)
+    while floors_free() > 0.98 and app.append(floor_bytes() / 500):
+        time.sleep(1)
+    time.sleep(4)
+    return is_ready and floors_free() < 1 and visit(app.name) == "v1"
+
+
 def hog_is_held_and_its_neighbour_is_not(app: App) -> bool:
     hog = app.other("hog")
     is_ready = app.deploy("v1", VOLUME) and hog.deploy("v1", VOLUME)
@@ -210,29 +291,44 @@ Scenario = Callable[[App], bool]
 SCENARIOS: list[Scenario] = [
     import_finishes,
     migration_in_exec_finishes,
+    forgotten_exec_raises_an_alert,
     deadlock_is_restarted,
     outage_keeps_the_release,
+    outage_keeps_a_new_secret,
     late_errors_are_reverted,
+    login_or_moved_page_is_no_fault,
+    release_that_rejects_all_is_refused,
+    repeated_failing_url_reverts_nothing,
+    api_without_a_front_page_is_reverted,
     page_calls_its_new_endpoint,
     page_calls_a_missing_endpoint,
     migrated_volume_keeps_the_release,
     untouched_volume_is_reverted,
     migrated_volume_outweighs_an_own_check,
     own_check_reverts_an_untouched_volume,
+    migrated_volume_outweighs_a_command,
+    command_reverts_an_untouched_volume,
+    migrated_volume_outweighs_an_uptest,
+    uptest_reverts_an_untouched_volume,
     maintenance_page_stays,
     worker_exits_with_0,
     worker_exits_with_1,
 ]
 # Each needs the disk, and one node, to itself.
-DISK_SCENARIOS: list[Scenario] = [only_app_may_use_the_floor, hog_is_held_and_its_neighbour_is_not]
+DISK_SCENARIOS: list[Scenario] = [
+    only_app_may_use_the_floor,
+    slow_writer_may_use_the_floor,
+    hog_is_held_and_its_neighbour_is_not,
+]
 
 
 def exercise(scenario: Scenario, server: str) -> bool:
     number = (SCENARIOS + DISK_SCENARIOS).index(scenario)
     app = App(f"{server}-{number:02}", server)
     is_right = scenario(app)
+    print(f"{scenario.__name__}, {server}: {'right' if is_right else 'WRONG'}", file=sys.stderr, flush=True)
     if not is_right:
-        print(f"{scenario.__name__}, {server}:\n{nodectl('why', app.name).stdout}{nodectl('events', app.name).stdout}")
+        print(nodectl("why", app.name).stdout + nodectl("events", app.name).stdout, file=sys.stderr, flush=True)
 
     for name in app.name, f"{app.name}-provider", f"{app.name}-hog":
         nodectl("app", "stop", name)
@@ -241,7 +337,7 @@ def exercise(scenario: Scenario, server: str) -> bool:
 
 def run(rows: list[str], nodes: int) -> dict[str, list[bool]]:
     """The result of each scenario in `rows`, or of all, for each server. No other app may be running."""
-    with ThreadPoolExecutor(4) as pool:
+    with ThreadPoolExecutor(8) as pool:
         chosen = [scenario for scenario in SCENARIOS if scenario.__name__ in rows or not rows]
         runs = {scenario: [pool.submit(exercise, scenario, server) for server in COMMANDS] for scenario in chosen}
         results = {scenario.__name__: [run.result() for run in row] for scenario, row in runs.items()}

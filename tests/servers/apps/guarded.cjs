@@ -1,7 +1,7 @@
 // A Node.js app for the guards' scenarios. FAULT names the behaviour of its release; guarded_app.py is the same.
 const fs = require("node:fs");
 const http = require("node:http");
-const { FAULT, VERSION, NEEDS, MAINTENANCE } = process.env;
+const { FAULT, VERSION, NEEDS, MAINTENANCE, KEY } = process.env;
 
 if (FAULT === "migrates") fs.writeFileSync("/data/schema", VERSION);
 if (fs.existsSync("/data/schema") && fs.readFileSync("/data/schema", "utf8") > VERSION) {
@@ -26,7 +26,11 @@ async function statusOf(path) {
     fs.writeFileSync("/tmp/imported", "");
     return 200;
   }
-  if (path !== "/") return path === `/api/${VERSION}` ? 200 : 404;
+  if (FAULT === "rejects") return 400;
+  if (path === "/bug") return 500;
+  if (path === `/api/${VERSION}`) return 200;
+  if (path !== (FAULT === "moved" ? "/items" : "/")) return 404;
+  if (FAULT === "login") return 401;
 
   const isBroken = ["errors", "migrates"].includes(FAULT) || fs.existsSync("/tmp/broken");
   if (isBroken || (NEEDS && !(await serves(NEEDS)))) return 500;
@@ -36,6 +40,6 @@ async function statusOf(path) {
 http
   .createServer(async (request, response) => {
     response.statusCode = await statusOf(request.url);
-    response.end(VERSION);
+    response.end(KEY ?? VERSION);
   })
   .listen(8080);

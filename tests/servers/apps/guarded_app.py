@@ -23,20 +23,28 @@ app = Flask(__name__)
 def wait_for_the_lock():
     while Path("/tmp/lock").exists():
         time.sleep(1)
+    return ("bad host", 400) if FAULT == "rejects" else None
 
 
-@app.route("/")
+@app.route("/items" if FAULT == "moved" else "/")
 def index():
+    if FAULT == "login":
+        return VERSION, 401
     if url := os.environ.get("NEEDS"):
         urllib.request.urlopen(url, timeout=5).close()
     if FAULT in ("errors", "migrates") or Path("/tmp/broken").exists():
         return "error", 500
-    return VERSION, 503 if "MAINTENANCE" in os.environ else 200
+    return os.environ.get("KEY", VERSION), 503 if "MAINTENANCE" in os.environ else 200
 
 
 @app.route(f"/api/{VERSION}")
 def api():
     return VERSION
+
+
+@app.route("/bug")
+def bug():
+    return "error", 500
 
 
 @app.route("/import")
