@@ -54,6 +54,14 @@ impl ClusterState {
         pulled.flat_map(|record| record.all_images()).collect()
     }
 
+    /// Whether a release has the image under the name that a deploy gives to a build or a static site.
+    pub fn was_built(&self, image: &Digest) -> bool {
+        self.releases.values().filter(|release| release.image == *image).any(|release| {
+            let tag = release.image_name.strip_prefix(release.app.app.as_str());
+            matches!(tag, Some("" | ":latest" | ":nodectl-build"))
+        })
+    }
+
     /// The commands to commit before `node` deletes `images`, which must be evictable.
     pub fn plan_image_eviction(&self, node: NodeId, images: &[Digest]) -> Vec<Action> {
         let mut actions = Vec::new();
@@ -87,6 +95,28 @@ impl ClusterState {
             self.images.remove(&(tenant, name));
         }
         Reply::Done
+    }
+
+    pub(crate) fn forget_releases(&mut self, fx: &mut Effects<'_>, images: &[Digest]) -> Reply {
+        let mut expendable = self.expendable_images();
+        expendable.retain(|image| images.contains(image));
+        let releases = self.releases.values().filter(|release| expendable.contains(&release.image));
+        let releases: Vec<_> = releases.cloned().collect();
+
+        for release in &releases {
+            let app = &release.app;
+            self.releases.remove(&(app.clone(), release.number));
+            let secrets = release.spec.all_secrets().into_iter().map(|secret| secret.name.clone());
+            self.drop_versions(&app.tenant, secrets.collect::<BTreeSet<_>>());
+
+            let ended =
+                self.deployments_of(app).filter(|it| it.release == release.number && it.status.is_over());
+            for id in ended.map(|it| it.id).collect::<Vec<_>>() {
+                self.deployments.remove(&(app.clone(), id));
+            }
+            fx.touch(app);
+        }
+        if releases.is_empty() { Reply::Unchanged } else { Reply::Done }
     }
 
     /// Records that the app's new images have been deployed, before its releases are forgotten.

@@ -110,6 +110,8 @@ pub enum Maintenance {
     },
     /// Removes the names under which these images were pulled or cached. Other names stay.
     ForgetImages(Vec<Digest>),
+    /// Removes the releases of those of these images that are expendable.
+    ForgetReleases(Vec<Digest>),
     /// Records whether a node wraps its keys with a key service.
     SetKeysWrapped {
         node: NodeId,
@@ -162,6 +164,7 @@ impl ClusterState {
                 self.set_subnet_pools(fx, pools, *may_renumber)
             }
             Maintenance::ForgetImages(images) => Ok(self.forget_images(fx, images)),
+            Maintenance::ForgetReleases(images) => Ok(self.forget_releases(fx, images)),
             Maintenance::SetKeysWrapped { node, is_wrapped } => self.set_keys_wrapped(fx, *node, *is_wrapped),
             Maintenance::PromoteStandby { node } => self.promote_standby(fx, *node),
             Maintenance::ChangeKeys(change) => self.change_keys(fx, change),

@@ -152,6 +152,7 @@ fn of_maintenance(maintenance: &Maintenance) -> Vec<Subject> {
         | Maintenance::SetDiskCapacity { .. }
         | Maintenance::SetSubnetPools { .. }
         | Maintenance::ForgetImages(_)
+        | Maintenance::ForgetReleases(_)
         | Maintenance::SetKeysWrapped { .. }
         | Maintenance::PromoteStandby { .. }
         | Maintenance::ChangeKeys(_)

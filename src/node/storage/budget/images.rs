@@ -12,6 +12,8 @@ use anyhow::Context as _;
 use nodectl_images::Store;
 use nodectl_images::registry::catalog::recorded_content;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::command::Action;
 use nodectl_model::ids::{Digest, NodeId};
 use nodectl_proto::v1::{self, node_disks_client::NodeDisksClient};
 use std::collections::BTreeSet;
@@ -99,14 +101,24 @@ impl Collector {
         Ok(self.store.gc(|| &keep | &needed(&raft.view().state))?.bytes_freed)
     }
 
-    /// Deletes the built images of all but the last releases of each app. Returns the bytes freed.
+    /// Deletes the built images of all but the last releases of each app, and those releases. Returns the bytes freed.
     pub fn delete_old_builds(&self) -> anyhow::Result<u64> {
         let Some(raft) = self.state_source.store() else { return Ok(0) };
         let state = raft.view().state;
         let pulled = state.pulled_images();
         let mut images = Vec::from_iter(state.expendable_images());
-        images.retain(|image| self.store.contains(image) && !pulled.contains(image));
-        if images.is_empty() { Ok(0) } else { self.evict(raft, &images) }
+        images.retain(|image| !pulled.contains(image) && state.was_built(image));
+        if images.is_empty() {
+            return Ok(0);
+        }
+
+        let freed_bytes = self.evict(raft, &images)?;
+        // A new image stays pinned for some seconds, and goes in the next pass.
+        images.retain(|image| !self.store.contains(image));
+        if !images.is_empty() {
+            self.record(raft, Action::Maintain(Maintenance::ForgetReleases(images)));
+        }
+        Ok(freed_bytes)
     }
 
     pub fn evictable_bytes(&self) -> Result<u64, nodectl_images::Error> {
@@ -119,16 +131,7 @@ impl Collector {
 
     fn evict(&self, raft: &nodectl_raft::Handle, images: &[Digest]) -> anyhow::Result<u64> {
         for action in raft.view().state.plan_image_eviction(self.node, images) {
-            let raft = raft.clone();
-            let recorded = self.wait(async move {
-                raft.propose("node", action).await?;
-                raft.read().await?;
-                Ok(())
-            });
-            // Freeing space must not depend on a write. An image that keeps its name is not deleted below.
-            if let Err(error) = recorded {
-                tracing::warn!("could not record the deletion of old images: {error:#}");
-            }
+            self.record(raft, action);
         }
 
         self.fresh.release(|image| images.contains(image));
@@ -140,6 +143,19 @@ impl Collector {
             keep
         };
         Ok(self.store.gc(roots)?.bytes_freed)
+    }
+
+    /// Freeing space must not depend on a write. An image that keeps its name is not deleted.
+    fn record(&self, raft: &nodectl_raft::Handle, action: Action) {
+        let raft = raft.clone();
+        let recorded = self.wait(async move {
+            raft.propose("node", action).await?;
+            raft.read().await?;
+            Ok(())
+        });
+        if let Err(error) = recorded {
+            tracing::warn!("could not record the deletion of old images: {error:#}");
+        }
     }
 
     fn confirmed_state(&self, raft: &nodectl_raft::Handle) -> anyhow::Result<ClusterState> {

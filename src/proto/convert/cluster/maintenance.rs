@@ -52,6 +52,9 @@ impl From<&Maintenance> for v1::Maintenance {
             Maintenance::ForgetImages(images) => Wire::ForgetImages(v1::ForgetImages {
                 digests: images.iter().map(ToString::to_string).collect(),
             }),
+            Maintenance::ForgetReleases(images) => Wire::ForgetReleases(v1::ForgetReleases {
+                digests: images.iter().map(ToString::to_string).collect(),
+            }),
             Maintenance::SetKeysWrapped { node, is_wrapped } => Wire::SetKeysWrapped(v1::SetKeysWrapped {
                 node_id: node.to_string(),
                 is_wrapped: *is_wrapped,
@@ -116,6 +119,11 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 let images =
                     a.digests.iter().map(|text| crate::convert::digest(text, "forget_images.digests"));
                 Self::ForgetImages(images.collect::<Result<_, _>>()?)
+            }
+            Wire::ForgetReleases(a) => {
+                let images =
+                    a.digests.iter().map(|text| crate::convert::digest(text, "forget_releases.digests"));
+                Self::ForgetReleases(images.collect::<Result<_, _>>()?)
             }
             Wire::SetKeysWrapped(a) => Self::SetKeysWrapped {
                 node: node_id(&a.node_id, "set_keys_wrapped.node_id")?,

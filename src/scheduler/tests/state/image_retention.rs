@@ -3,6 +3,7 @@
 use crate::testing::{World, key};
 use nodectl_model::app::variants::Variants;
 use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::{Action, HolderChange, ImageRecord};
 use nodectl_model::ids::{Digest, NodeId, ProcessName};
 use nodectl_model::resources::Resources;
@@ -124,4 +125,18 @@ fn pulled_images_of_a_removed_app_await_no_deploy_until_they_are_pulled_again() 
     set_name(&mut world, "undeployed:1", 0, true);
     set_name(&mut world, "shop:9", 9, true);
     assert_eq!(world.state.evictable_images(world.state.now), [1, 2, 3, 4, 5, 6, 7, 8].map(digest));
+}
+
+#[test]
+fn only_old_releases_whose_images_have_no_name_are_forgotten() {
+    let mut world = with_pulled_releases();
+    for action in world.state.plan_image_eviction(NodeId(1), &[1, 3, 9].map(digest)) {
+        world.act(action);
+    }
+    assert!(!world.state.was_built(&digest(1)));
+
+    world.act(Action::Maintain(Maintenance::ForgetReleases([1, 2, 9].map(digest).into())));
+    let shop = key("shop");
+    let numbers: Vec<_> = world.state.releases_of(&shop).map(|release| release.number.0).collect();
+    assert_eq!(numbers, [2, 3, 4, 5, 6, 7, 8, 9]);
 }
