@@ -23,6 +23,7 @@ VOLUME = 'volumes = ["data:/data"]'
 OWN_CHECK = 'health = { http = "/", grace = "15s" }'
 COMMAND_CHECK = 'health = { command = ["sh", "-c", "test $FAULT = none"], grace = "15s", start_interval = "1s" }'
 UPTESTS = 'uptests = "/app/uptests"'
+FAULTY_WORKER = '[process.worker]\ncommand = ["sh", "-c", "test $FAULT = none && exec sleep 9999"]\ncpu = "10m"'
 # The data directory's disk. Its floor is a twentieth.
 DISK = Path("disk")
 DISK_BYTES = 6_000_000_000
@@ -227,6 +228,15 @@ def worker_exits_with_1(app: App) -> bool:
     return not app.deploy("v1", worker(1)) or eventually(lambda: has_alert("crash-loop", app), 60)
 
 
+def migrated_volume_outweighs_a_worker(app: App) -> bool:
+    """The policy makes the worker fail its deployment only after the server has started."""
+    return migrated_volume_keeps_the_release(app, f'{VOLUME}\n{FAULTY_WORKER}\nrestart = "on-failure"')
+
+
+def worker_reverts_an_untouched_volume(app: App) -> bool:
+    return untouched_volume_is_reverted(app, f"{VOLUME}\nhealth = {{ tcp = true }}\n{FAULTY_WORKER}")
+
+
 def floors_free() -> float:
     usage = shutil.disk_usage(DISK)
     return usage.free / (usage.total / 20)
@@ -313,6 +323,8 @@ SCENARIOS: list[Scenario] = [
     maintenance_page_stays,
     worker_exits_with_0,
     worker_exits_with_1,
+    migrated_volume_outweighs_a_worker,
+    worker_reverts_an_untouched_volume,
 ]
 # Each needs the disk, and one node, to itself.
 DISK_SCENARIOS: list[Scenario] = [

@@ -1,5 +1,5 @@
-//! Decides about a new instance that responds, but fails its own check or its uptests, on a volume that its release
-//! may have migrated. The scheduler fails a deployment for any other failed check. Pure.
+//! Decides about a new instance whose release may have migrated a volume: a server that responds, but fails its own
+//! check or its uptests, or a worker that fails. The scheduler ends a deployment for any other failure. Pure.
 
 use super::{rollout, volumes};
 use nodectl_model::ClusterState;
@@ -7,7 +7,7 @@ use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::app::{Deployment, DeploymentStatus};
 use nodectl_model::command::ChangeKind;
 use nodectl_model::ids::InstanceId;
-use nodectl_model::instance::Instance;
+use nodectl_model::instance::{Exit, Instance, Phase};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::{awaits_volume_search, describe_crashes};
 use std::sync::Arc;
@@ -34,8 +34,24 @@ pub(super) fn decide(
     let instance = state.instance(instance).filter(|it| is_undecided(state, deployment, it))?;
     let process = &instance.process;
     if let Some(volume) = written {
-        let fault = format!("{process} fails its checks");
+        let fault = match instance.observed.last_exit {
+            None | Some(Exit::Unhealthy(_)) => format!("{process} fails its checks"),
+            Some(_) => format!("{process} keeps crashing"),
+        };
         return super::keep(deployment, &fault, &volumes::describe(volume), Some(process));
+    }
+
+    // A server that is starting may be about to migrate. Its own check limits the wait.
+    let is_starting_server = |it: &Arc<Instance>| {
+        let seen = &it.observed;
+        it.release == deployment.release
+            && it.process != *process
+            && seen.phase == Phase::Starting
+            && seen.address.is_some()
+            && seen.last_exit.is_none()
+    };
+    if state.instances_of(&deployment.app).any(is_starting_server) {
+        return None;
     }
 
     instance.observed.last_exit.is_some().then(|| ChangeKind::EndDeployment {

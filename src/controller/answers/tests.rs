@@ -342,6 +342,45 @@ async fn release_that_responds_but_fails_its_own_check_is_kept_only_on_a_volume_
     }
 }
 
+#[tokio::test]
+async fn crashing_worker_does_not_revert_a_server_that_has_written_to_its_volume() {
+    use DeploymentStatus::{Done, Reverted};
+
+    for (is_written, expected) in [(true, Done), (false, Reverted)] {
+        let rest = format!("{DATA}\n[process.worker]\ncommand = 'work'");
+        let mut world = with_new_image(deploying(&rest));
+        let new_instance = |world: &World, process: &str| {
+            let mut instances = world.state.instances();
+            instances.find(|it| it.release.0 == 2 && it.process.as_str() == process).unwrap().id
+        };
+        for _ in 0..3 {
+            world.all_gone();
+            world.apply(&world.plan());
+        }
+        world.make_ready(new_instance(&world, "web"));
+        world.report(new_instance(&world, "worker"), |seen| {
+            seen.phase = Phase::Backoff;
+            seen.failures = 3;
+            seen.last_exit = Some(nodectl_model::instance::Exit::Code(1));
+        });
+        world.apply(&world.plan());
+
+        for (deployment, instance) in own_check::find_failing(&world.state, world.now) {
+            let nodes = Nodes { is_written: Ok(is_written), ..NODES };
+            let written = evidence::find_written_volume(&nodes, &world.state, &deployment).await;
+            let change = own_check::decide(&world.state, &deployment, instance, written.as_ref());
+            apply(&mut world, change);
+        }
+        for _ in 0..3 {
+            world.all_gone();
+            world.apply(&world.plan());
+        }
+
+        assert_eq!(deployment(&world).status, expected);
+        assert_eq!(deployment(&world).warning.starts_with("kept although worker keeps crashing"), is_written);
+    }
+}
+
 #[test]
 fn writes_of_old_code_do_not_count() {
     let mut same_image = deploying(DATA);

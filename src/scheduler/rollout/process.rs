@@ -242,7 +242,7 @@ impl<'a> Process<'a> {
 
     /// Whether the instance is ready or has completed, and its node is not down.
     pub fn is_ready(&self, instance: &Instance) -> bool {
-        instance.is_ready_or_completed() && !self.silent.contains(&instance.id)
+        super::verdict::is_settled(instance) && !self.silent.contains(&instance.id)
     }
 
     pub fn ready_current(&self) -> u32 {

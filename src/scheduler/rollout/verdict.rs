@@ -92,10 +92,7 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
     let of_app = || state.instances_of(&goal.app.key);
     let full = processes.iter().filter(|p| p.spec.is_some()).all(|process| {
         let ready = of_app().filter(|i| {
-            i.process == *process.name
-                && is_new(goal, deployment, i)
-                && i.is_ready_or_completed()
-                && is_up(state, i)
+            i.process == *process.name && is_new(goal, deployment, i) && is_settled(i) && is_up(state, i)
         });
         ready.count() as u32 >= process.required()
     });
@@ -111,6 +108,13 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
             && !stays(i)
     };
     full && !of_app().any(|i| old(i))
+}
+
+/// Whether a rollout need not wait for the instance: it is ready, has completed, or is kept although it keeps failing.
+pub(super) fn is_settled(instance: &Instance) -> bool {
+    let seen = &instance.observed;
+    let is_given_up = instance.is_check_waived && (seen.failures >= CRASHES_TO_FAIL || seen.has_exited());
+    instance.is_ready_or_completed() || (is_given_up && instance.desired == Desired::Run)
 }
 
 /// It ended three times in a row, or was killed because it failed its health checks or uptests.
@@ -137,7 +141,7 @@ pub(crate) fn has_used_its_retries(state: &ClusterState, instance: &Instance) ->
 }
 
 /// Whether a new instance fails its deployment.
-fn fails_deployment(state: &ClusterState, instance: &Instance) -> bool {
+pub(super) fn fails_deployment(state: &ClusterState, instance: &Instance) -> bool {
     let seen = &instance.observed;
     let is_unhealthy = has_failed_a_check(instance);
     match seen.has_exited() {
@@ -303,7 +307,7 @@ pub(crate) fn waits_for<'a>(
 ) -> (String, Option<Refusal>) {
     let state = ctx.state;
     let new: Vec<_> = state.instances_of(&goal.app.key).filter(|i| is_new(goal, deployment, i)).collect();
-    if let Some(instance) = new.iter().find(|i| !i.is_ready_or_completed() || !is_up(state, i)) {
+    if let Some(instance) = new.iter().find(|i| !is_settled(i) || !is_up(state, i)) {
         return (describe_unready(state, instance, is_over), None);
     }
 

@@ -1,7 +1,8 @@
 //! Detects a crash loop in a release whose rollout has just finished. The evidence is in the agents'
 //! replicated reports, so a new leader decides the same. `model/apply/watch.rs` applies the revert.
 
-use super::verdict::{CRASHES_TO_FAIL, describe_crashes, is_up};
+use super::eviction;
+use super::verdict::{CRASHES_TO_FAIL, describe_crashes, fails_deployment, is_up};
 use crate::context::Context;
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Stage, uptest};
@@ -31,8 +32,8 @@ pub fn may_have_migrated(state: &ClusterState, deployment: &Deployment) -> bool 
     })
 }
 
-/// Whether a new instance responds, but fails its own check or its uptests, on a volume that it may have migrated. The
-/// controller then decides about the deployment, once it knows whether the volume was written to.
+/// Whether a new instance fails, although its release may be serving from a volume that it has migrated. The controller
+/// then decides about the deployment, once it knows whether the volume was written to.
 pub fn awaits_volume_search(state: &ClusterState, deployment: &Deployment, instance: &Instance) -> bool {
     let seen = &instance.observed;
     let Some(spec) = state.release(&instance.app, instance.release).map(|release| &release.spec) else {
@@ -40,15 +41,27 @@ pub fn awaits_volume_search(state: &ClusterState, deployment: &Deployment, insta
     };
     let Some(process) = spec.processes.get(&instance.process) else { return false };
 
-    has_responded(process, seen)
-        && !seen.ready
+    let may_serve = || match process.port {
+        Some(_) => process.has_volumes() && has_responded(process, seen),
+        // The server is judged by itself.
+        None => !process.once && is_failed_worker(state, deployment, instance),
+    };
+
+    !seen.ready
         && state.feature_level >= LEVEL_8
         && instance.release == deployment.release
         && instance.desired == Desired::Run
         && deployment.stage == Stage::Rollout
         && spec.deploy.auto_revert
-        && process.has_volumes()
         && may_have_migrated(state, deployment)
+        && may_serve()
+}
+
+/// Whether it fails the deployment, and no instance on another node is about to show that its node is at fault.
+fn is_failed_worker(state: &ClusterState, deployment: &Deployment, instance: &Instance) -> bool {
+    fails_deployment(state, instance)
+        && instance.created_at >= deployment.started_at
+        && eviction::undecided_until(&Context::new(state, state.now), instance).is_none()
 }
 
 /// Whether the instance's report shows a failed check of a server that is up.
@@ -60,7 +73,7 @@ fn has_responded(process: &ProcessSpec, seen: &Observed) -> bool {
     };
     match &seen.last_exit {
         // Uptests run only once the health check has passed.
-        Some(Exit::Unhealthy(reason)) if reason.starts_with(uptest::FAILURE_PREFIX) => process.port.is_some(),
+        Some(Exit::Unhealthy(reason)) if reason.starts_with(uptest::FAILURE_PREFIX) => true,
         Some(Exit::Unhealthy(reason)) => Reason::NotHealthyInTime.is_in(reason) && is_response(reason),
         Some(_) => false,
         None => is_response(&seen.message),
