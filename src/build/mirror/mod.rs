@@ -183,11 +183,48 @@ mod tests {
     }
 
     #[test]
+    fn a_mirror_outlasts_a_restart_and_a_file_that_was_damaged_meanwhile_is_sent_again() {
+        let temporary = tempfile::tempdir().unwrap();
+        let start = || Arc::new(Cache::open(&temporary.path().join("cache")).unwrap());
+        let source = temporary.path().join("source");
+        fs::create_dir(&source).unwrap();
+
+        assert!(change(&start(), "a", &source, "mkdir d; seq 20000 > d/big; ln -s d link") > 100_000);
+        assert!(change(&start(), "a", &source, "echo new > page") < 500);
+        assert!(change(&start(), "a", &source, "truncate -s 0 ../cache/*/data/d/big") > 100_000);
+    }
+
+    #[test]
+    fn results_last_until_any_entry_changes() {
+        let temporary = tempfile::tempdir().unwrap();
+        let cache = Arc::new(Cache::open(&temporary.path().join("cache")).unwrap());
+        let source = temporary.path().join("source");
+        fs::create_dir(&source).unwrap();
+        change(&cache, "a", &source, "echo one > page; echo two > other; ln -s page link");
+
+        for (script, is_kept) in [
+            ("touch -d 2001-02-03 page", true),
+            ("echo new > page", false),
+            ("chmod 700 page", false),
+            ("ln -sf other link", false),
+            ("mkdir empty", false),
+            ("rmdir empty", false),
+        ] {
+            let open = || Mirror::open(cache.clone(), "a".into()).unwrap();
+            open().index().results().insert("request".into(), Vec::new());
+            change(&cache, "a", &source, script);
+            assert_eq!(open().index().results().contains_key("request"), is_kept, "{script}");
+        }
+    }
+
+    #[test]
     fn an_invalid_list_is_refused_and_leaves_no_mirror() {
         let temporary = tempfile::tempdir().unwrap();
         let cache = Arc::new(Cache::open(temporary.path()).unwrap());
         for (path, body, expected) in [
             ("../a", Body::Directory, "leaves the directory"),
+            ("/a", Body::Directory, "leaves the directory"),
+            ("link/", Body::Directory, "leaves the directory"),
             ("link/a", Body::Directory, "not in a directory"),
             ("link", Body::Directory, "listed twice"),
             ("a", Body::Known([7; 32]), "content is unknown"),
