@@ -47,6 +47,7 @@ MEASUREMENTS = {
     "jobs": "bench/jobs.py --runs 15",
     "autoscale": "bench/autoscale.py --quick",
     "dashboard": "bench/dashboard.py --changes 30",
+    "dashboard-pages": "bench/dashboard_pages.py",
     "tenants": "bench/tenants.py",
     "backup": "bench/backup.py",
     "volume_move": "bench/volume_move.py",
