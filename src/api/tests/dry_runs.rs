@@ -147,3 +147,19 @@ async fn confirmation_of_one_request_does_not_hold_for_another() {
     let refusal = world.apps().remove(confirming(&plan, with_volumes)).await.unwrap_err();
     assert!(refusal.message().starts_with("the plan has changed"), "{refusal}");
 }
+
+#[tokio::test]
+async fn dry_run_of_a_deploy_needs_no_built_image() {
+    let world = World::new().await;
+    world.deployed(SHOP).await;
+    let source = v1::ManifestSource { file_name: "nodectl.toml".into(), text: SHOP.into() };
+    let request = v1::DeployRequest {
+        source: Some(v1::deploy_request::Source::Manifest(source)),
+        image_override: Some(nodectl_proto::UNBUILT_IMAGE.into()),
+        ..Default::default()
+    };
+
+    let plan = dry_run(&world, rpc::apps::DEPLOY, request).await.unwrap();
+    assert_eq!(plan.effects, ["v2 of shop replaces v1.", "Replaces 2 instances of shop/web."]);
+    assert_eq!(plan.apps[0].differences[0].after.as_deref(), Some("(not built)"));
+}

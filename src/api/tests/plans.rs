@@ -37,6 +37,9 @@ enum Kind {
     Token,
     Login,
     Tenant,
+    Dependency,
+    Value,
+    Stack,
 }
 
 impl Kind {
@@ -57,6 +60,9 @@ impl Kind {
             Self::Token => &["is revoked"],
             Self::Login => &["The login of", "The roles of"],
             Self::Tenant => &["Tenant "],
+            Self::Dependency => &["The dependency of"],
+            Self::Value => &["the values"],
+            Self::Stack => &["Deletes"],
         }
     }
 }
@@ -240,7 +246,8 @@ fn facts(state: &ClusterState) -> Facts {
             add(Kind::Variable, name.to_string(), format!("{secret:?}"));
         }
     }
-    for (id, secret) in state.secrets.iter().filter(|(id, _)| state.owner_of_secret(id).is_none()) {
+    let shared = state.secrets.iter().filter(|(id, _)| !id.name.is_dependency_value());
+    for (id, secret) in shared.filter(|(id, _)| state.owner_of_secret(id).is_none()) {
         add(Kind::Secret, id.to_string(), format!("{:?}", secret.versions.keys().last()));
     }
     for (key, record) in state.volumes.iter() {
@@ -261,6 +268,15 @@ fn facts(state: &ClusterState) -> Facts {
     }
     for (name, _) in state.settings_under(nodectl_model::tenant::PREFIX) {
         add(Kind::Tenant, name.to_owned(), String::new());
+    }
+    for (key, request) in state.requests_to_tenant(&TenantName::default_tenant()) {
+        add(Kind::Dependency, key.consumer.qualified(), request.status.to_string());
+        for name in request.variables {
+            add(Kind::Value, name, String::new());
+        }
+    }
+    for stack in state.stacks_of(Some(&TenantName::default_tenant())) {
+        add(Kind::Stack, stack.id.to_string(), String::new());
     }
     facts
 }

@@ -1,4 +1,7 @@
-"""Prints a cluster's state as lines of `NAME VALUE`, once its work has ended. For stored_plans.rs."""
+"""Prints a cluster's state as lines of `NAME VALUE`, once its work has ended. For stored_plans.rs.
+
+A line that begins with `+` may appear at any time, as a backup does. Only its loss is a change.
+"""
 
 import json
 import subprocess
@@ -15,33 +18,72 @@ def nodectl(*arguments: str) -> Any:
 
 def is_settled(app: Any) -> bool:
     instances_are_ready = all(it["ready"] and it["desired"] == "run" for it in app["instances"])
-    return instances_are_ready and app["state"] == "running" and app["deployment"]["status"] != "running"
+    is_running = instances_are_ready and app["state"] == "running" and app["deployment"]["status"] != "running"
+    return is_running or "missing" in json.dumps([app["problems"], app["findings"], app["instances"]])
+
+
+def is_working(operation: Any) -> bool:
+    """No machine of these tests reboots, so that step never ends."""
+    return operation["state"] in ("running", "undoing") and operation["step"] != "restart"
 
 
 def settled_apps() -> Any:
     deadline = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline:
-        is_busy = any(it["state"] in ("running", "undoing") for it in nodectl("operation", "ls")["operations"])
+        is_busy = any(is_working(it) for it in nodectl("operation", "ls")["operations"])
         is_busy = is_busy or bool(nodectl("backups", "show")["operations"])
+        is_busy = is_busy or any(it["status"] != "deployed" for it in nodectl("git", "repo", "ls")["repositories"])
         apps = nodectl("status")["apps"]
         if not is_busy and all(is_settled(app) for app in apps):
             return apps
         time.sleep(0.3)
-    raise SystemExit(f"the cluster's work has not ended: {nodectl('status')}")
+    raise SystemExit(f"the cluster's work has not ended: {nodectl('operation', 'ls')} {nodectl('status')}")
 
 
-def main() -> None:
+def print_apps() -> None:
     databases = {it["name"] for it in nodectl("db", "ls")["databases"]} if settled_apps() else set()
     for app in settled_apps():
         name = app["app"]
-        print(name, app["release"], [(it["id"], it["attempt"]) for it in app["instances"]])
+        print(name, app["release"])
+        for it in app["instances"]:
+            print(name, it["target"], it["id"], it["ready"] and it["attempt"])
         if name in databases:
+            query = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+            sleeping = subprocess.run(["nodectl", "db", "connect", name, "-Atc", query], capture_output=True, check=False)
+            print(sleeping.stdout.decode(), end="")
             continue
         for variable in nodectl("config", "show", "-a", name)["variables"]:
             if variable["origin"] == "config set":
                 print(variable["variable"], name, variable["value"])
     for volume in nodectl("volume", "ls")["volumes"]:
-        print(volume["app"] if volume["app"] in databases else volume["volume"], volume["created_at"])
+        print(volume["app"] if volume["app"] in databases else volume["volume"], volume["created_at"], volume["node"])
+
+
+def print_backups() -> None:
+    store = nodectl("backups", "show")["store"]
+    if store is None:
+        return
+    print(store["url"])
+    for backup in nodectl("backups", "ls")["backups"]:
+        print("+built-in " if store["url"] == "built-in" else "+", backup["id"][:8], sep="")
+    for project in nodectl("project", "ls")["projects"]:
+        for backup in nodectl("project", "backups", project["project"])["backups"]:
+            print(f"+{backup['id']}")
+    if store["url"] != "built-in":
+        for name in nodectl("db", "backups")["databases"]:
+            print(f"+{name} archive")
+
+
+def main() -> None:
+    print_apps()
+    print_backups()
+    for node in nodectl("node", "ls")["nodes"]:
+        print(node["name"], node["cordoned"], node["draining"])
+    for repository in nodectl("git", "repo", "ls")["repositories"]:
+        print(repository["url"], repository["app"])
+    for operation in nodectl("operation", "ls")["operations"]:
+        if operation["finished_at"] is None:
+            print(f"+{operation['id']}", operation["state"])
 
 
 main()

@@ -85,8 +85,14 @@ fn a_server_deploys_a_directory_of_a_private_repository() {
         assert_eq!(page(), "one\n");
         assert_eq!(node.ok(&["config", "get", "A", "-a", "api"]), "b\n");
 
-        deploy("git", &format!("token={TOKEN}")).expect(409, "already exists");
-        deploy("git", &format!("token={TOKEN}&replace=on")).expect(200, "v2 serves");
+        let form = format!("{exposing}&directory=api&allow_http=on");
+        let plan = curl.post("/ui/do/plan?from=repository", &form).expect(200, "v2 of api replaces v1");
+        let plan = plan.expect(200, "already exists").expect(200, ": two").expect(200, "(not built)").json();
+        let fingerprint = &plan["html"].as_str().unwrap().split_once("data-confirm=\"").unwrap().1[..64];
+        let confirm = |plan: &str| deploy("git", &format!("token={TOKEN}&confirmed=on&plan={plan}"));
+        confirm("of-another-commit").expect(409, "the plan has changed");
+        assert_eq!(page(), "one\n");
+        confirm(fingerprint).expect(200, "v2 serves");
         assert_eq!(page(), "two\n");
 
         let audit = node.ok(&["audit"]);
@@ -140,7 +146,7 @@ fn later_deploy_supersedes_a_failed_commit_and_releases_show_their_messages() {
         };
         wait_for_text("failed", badge);
 
-        let fields = format!("{form}&directory=api&ref=v1&replace=on");
+        let fields = format!("{form}&directory=api&ref=v1&confirmed=on");
         curl.post("/ui/do/plan?from=repository", &fields).expect(200, "Deployed api");
         assert!(!wait_for_text("superseded", badge).contains("failed"));
 

@@ -1,7 +1,7 @@
 //! A node and its dashboard, for the tests whose cases are the rows of a text file.
 
 use super::{log_in, same_origin};
-use crate::harness::{Node, text};
+use crate::harness::{BINARY, Node, text};
 use crate::image;
 use crate::json_api::Curl;
 use std::io::{BufRead, BufReader, Lines};
@@ -19,7 +19,8 @@ pub fn rows<'a>(table: &'a str, verb: &'a str) -> impl Iterator<Item = &'a str> 
 
 /// A node with the image `base:1`, and a directory for the scripts that use it.
 pub struct Workspace {
-    node: Node,
+    _node: Option<Node>,
+    socket: PathBuf,
     pub directory: tempfile::TempDir,
 }
 
@@ -33,14 +34,23 @@ pub struct Dashboard {
 impl Workspace {
     pub fn start() -> Self {
         let node = Node::start();
+        let socket = node.data.join("api.sock");
+        Self { _node: Some(node), ..Self::at(socket) }
+    }
+
+    /// For a node that the test has started.
+    pub fn at(socket: PathBuf) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        node.ok(&["image", "load", image::busybox(directory.path(), "base:1", &["sh"]).to_str().unwrap()]);
-        std::os::unix::fs::symlink(&node.binary, directory.path().join("nodectl")).unwrap();
-        Self { node, directory }
+        std::os::unix::fs::symlink(BINARY, directory.path().join("nodectl")).unwrap();
+        let archive = image::busybox(directory.path(), "base:1", &["sh"]);
+
+        let workspace = Self { _node: None, socket, directory };
+        workspace.ok(&format!("nodectl image load {}", archive.display()));
+        workspace
     }
 
     pub fn socket(&self) -> PathBuf {
-        self.node.data.join("api.sock")
+        self.socket.clone()
     }
 
     pub fn address(&self) -> String {
