@@ -34,8 +34,34 @@ fn controls_are_in_effect_at_once_and_restart_nothing() {
         assert_eq!([status("shop.localhost"), status("other.test")], [403, 403]);
         run("ingress block rm 127.0.0.0/8");
 
-        run("domain add store.localhost -a shop");
+        assert!(!run("domain add store.localhost -a shop").contains("is ready"));
         assert_eq!(status("store.localhost"), 200);
         assert_eq!(get("store.localhost", "/mark").expect("a response").body_text(), "first\n");
+    });
+}
+
+#[test]
+fn apply_keeps_maintenance_mode_and_blocks() {
+    on_own_network(|| {
+        let node = Node::start();
+        let images = tempfile::tempdir().expect("a directory");
+        let archive = image::busybox(images.path(), "shop:1", &["sh", "-c", WEB]);
+        let run = |command: &str| node.ok(&command.split(' ').collect::<Vec<_>>());
+        node.ok(&["image", "load", archive.to_str().expect("UTF-8")]);
+        run("deploy --image shop:1 --port 8080");
+        run("app maintenance on -a shop");
+        run("ingress block add 192.0.2.1");
+        run("ingress block add 192.0.2.2 -a shop");
+
+        let dir = tempfile::tempdir().expect("a directory");
+        let manifest = "app = 'shop'\nimage = 'shop:1'\nenv.NEXT = '1'\n[process.web]\nport = 8080\n";
+        let cluster = "[ingress]\ntrusted_proxies = ['198.51.100.0/24']\n";
+        std::fs::write(dir.path().join("shop.toml"), manifest).expect("a file");
+        std::fs::write(dir.path().join("nodectl-cluster.toml"), cluster).expect("a file");
+        assert!(node.ok(&["apply", dir.path().to_str().expect("UTF-8")]).contains("deployed"));
+
+        assert_eq!(get("shop.localhost", "/").expect("a response").status, 503);
+        assert!(run("ingress block ls").contains("192.0.2.1"));
+        assert!(run("ingress block ls -a shop").contains("192.0.2.2"));
     });
 }
