@@ -28,7 +28,7 @@ const SHARED_METHODS: [&str; 4] =
     ["Ingress/RemoveCertificate", "Ingress/SetOptions", "Network/SetOptions", "Tenants/SetQuota"];
 
 /// The descriptions of calls, with `{}` for the target. Any other call has its name from the audit log.
-const PHRASES: [(&str, &str); 32] = [
+const PHRASES: [(&str, &str); 33] = [
     ("Apps/CancelDeployment", "deployment cancelled"),
     ("Apps/Deploy", "deployed"),
     ("Apps/Scale", "scaled"),
@@ -47,6 +47,7 @@ const PHRASES: [(&str, &str); 32] = [
     ("Databases/Attach", "database attached"),
     ("Databases/Create", "database created"),
     ("Databases/Detach", "database detached"),
+    ("Databases/EndSession", "ended"),
     ("Databases/Update", "database changed"),
     ("Edits/AddDomain", "domain added"),
     ("Edits/RemoveDomain", "domain removed"),

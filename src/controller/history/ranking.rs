@@ -70,6 +70,9 @@ impl Timeline<'_> {
         let is_late = mark.from_ms >= onset_ms + self.step_ms + EVENT_MARGIN_MS;
         let ended_before_ms = period.from_ms.saturating_sub(mark.until_ms);
         let was_harmless = self.has_served(mark.from_ms.saturating_add(CHANGE_LEAD_MS), period.from_ms);
+        // Such a failure is still in effect, but something newer is more likely to have begun this incident.
+        let was_survived = mark.weight <= Weight::Fault
+            && self.has_served(mark.at_ms.saturating_add(EVENT_MARGIN_MS), period.from_ms);
         let is_the_incident = mark.symptom.is_some_and(|symptom| period.symptoms.contains(&symptom));
 
         // Users do many harmless things, and an old one is listed only because no request came after it.
@@ -89,7 +92,7 @@ impl Timeline<'_> {
             Weight::Outage | Weight::Fault if is_late => Weight::Effect,
             Weight::Change if is_late => Weight::Circumstance,
             Weight::Outage | Weight::Fault if was_harmless => Weight::Circumstance,
-            Weight::Outage | Weight::Fault if ended_before_ms > 0 => Weight::Change,
+            Weight::Outage | Weight::Fault if ended_before_ms > 0 || was_survived => Weight::Change,
             Weight::Change
                 if self.has_served(mark.until_ms.saturating_add(EVENT_MARGIN_MS), period.from_ms) =>
             {
@@ -97,7 +100,11 @@ impl Timeline<'_> {
             }
             weight => weight,
         };
-        let distance_ms = if was_harmless { period.from_ms - mark.from_ms } else { ended_before_ms };
+        let distance_ms = if was_harmless || was_survived {
+            period.from_ms.saturating_sub(mark.from_ms)
+        } else {
+            ended_before_ms
+        };
         (weight, is_late, mark.is_of_neighbour, distance_ms, mark.at_ms)
     }
 

@@ -332,6 +332,21 @@ fn output_of_a_failed_deployment_is_quoted_apart_and_without_escape_codes() {
 }
 
 #[test]
+fn failure_after_which_the_app_served_well_comes_after_a_newer_change() {
+    use crate::history::marks::Weight;
+    let at = |second: u64, kind, weight| Mark::new(START_MS + second * 1000, kind, weight, String::new());
+    let kinds_with_outage_from = |second: u64| {
+        let outage = Mark { until_ms: u64::MAX, ..at(second, "dependency", Weight::Outage) };
+        let marks = [outage, at(598, "setting", Weight::Change)];
+        let incident = incidents_with(&failing_after(1), &marks).pop().unwrap();
+        incident.coincided.into_iter().map(|mark| mark.kind).collect::<Vec<_>>()
+    };
+
+    assert_eq!(kinds_with_outage_from(530), ["setting", "dependency"]);
+    assert_eq!(kinds_with_outage_from(590), ["dependency", "setting"]);
+}
+
+#[test]
 fn acts_of_a_user_keep_their_times_and_an_old_one_comes_last() {
     use crate::history::marks::Weight;
     let at =
