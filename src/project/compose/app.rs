@@ -16,6 +16,8 @@ pub struct App {
     pub is_one_shot: bool,
     /// It gets no URL, although its port may serve HTTP.
     pub has_private_http_port: bool,
+    /// It declares no port, although its image's own command may serve HTTP.
+    pub may_lack_port: bool,
     /// Its restart policy gives it one attempt.
     pub has_one_attempt: bool,
     /// Services that must be ready, or have completed, before this one starts.

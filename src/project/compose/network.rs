@@ -4,7 +4,7 @@
 //! one HTTP port through the proxy, and others as public TCP or UDP ports. Databases stay inside.
 
 use super::Outcome::{self, Changed, Kept, Refused, Unsupported};
-use super::development::is_backing;
+use super::development::{is_backing, is_supporting};
 use super::service::Service;
 use super::values::{image_name, words};
 use super::yaml::{entries, is_true, items, strings};
@@ -77,6 +77,10 @@ impl Service<'_> {
                 self.manifest["tcp"] = json!([{ "port": if port == 80 { 8080 } else { port } }]);
             }
         }
+
+        let is_beside_app = is_supporting(image_name(source));
+        let runs_own_command = source["command"].is_null() && !self.app.is_one_shot;
+        self.app.may_lack_port = port.is_none() && !is_web && runs_own_command && !is_beside_app;
 
         for (index, entry) in published.iter().enumerate() {
             let outcome = self.publish(entry, port, is_web);

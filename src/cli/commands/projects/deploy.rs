@@ -239,6 +239,16 @@ fn offer_url(out: &Out, project: &Project, apps: &[v1::AppStatus]) {
             app.service, app.name
         ));
     }
+
+    let has_offer = project.apps.iter().any(|app| app.has_private_http_port);
+    if let Some(app) = project.apps.iter().find(|app| app.may_lack_port).filter(|_| !has_offer) {
+        let name = &app.name;
+        out.note(format!(
+            "the project has no URL; if {} serves HTTP, publish it: nodectl app set port=PORT -a {name} && \
+             nodectl domain add HOST -a {name}",
+            app.service
+        ));
+    }
 }
 
 fn show_summary(out: &Out, project: &Project, steps: &[Step], apps: &[v1::AppStatus]) -> anyhow::Result<()> {

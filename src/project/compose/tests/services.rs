@@ -302,3 +302,16 @@ fn only_a_private_port_that_may_serve_http_is_offered_a_url() {
         assert_eq!(project.apps[0].has_private_http_port, expected, "{image} {port}");
     }
 }
+
+#[test]
+fn a_service_without_a_port_may_lack_one_unless_it_has_another_job() {
+    for (service, expected) in [
+        ("image: reader", true),
+        ("image: reader, ports: ['80:80']", false),
+        ("image: reader, command: work", false),
+        ("image: postgres", false),
+    ] {
+        let project = Fixture::of(&format!("services: {{ a: {{ {service} }} }}")).deploy();
+        assert_eq!(project.apps[0].may_lack_port, expected, "{service}");
+    }
+}
