@@ -103,7 +103,7 @@ impl Timeline<'_> {
         let distance_ms = if was_harmless || was_survived {
             period.from_ms.saturating_sub(mark.from_ms)
         } else {
-            ended_before_ms
+            onset_ms.saturating_sub(mark.until_ms)
         };
         (weight, is_late, mark.is_of_neighbour, distance_ms, mark.at_ms)
     }

@@ -245,6 +245,16 @@ fn errors_after_a_slow_start_are_explained_by_their_own_event_and_steady_traffic
 }
 
 #[test]
+fn change_at_the_first_errors_comes_before_one_at_the_slowness_before_them() {
+    let mut server = Server::new();
+    server.run(300, traffic(3, 0, FAST));
+    server.run(45, traffic(3, 0, SLOW));
+    server.run(15, traffic(3, 3, FAST));
+    let entries = [entry(301, "restarted", "shop", "first"), entry(344, "restarted", "shop", "second")];
+    assert_eq!(listed(&server, &entries), ["second", "first"]);
+}
+
+#[test]
 fn crash_comes_before_the_probe_that_found_its_port_closed() {
     let server = failing_after(1);
     let probe = "web.1: running, not ready: nothing listens on port 80";
