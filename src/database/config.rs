@@ -53,13 +53,21 @@ pub(crate) fn render(layout: &Layout, environment: &Environment, wanted: &Wanted
         format!("ssl_cert_file = {}", path(layout.certificate_file())),
         format!("ssl_key_file = {}", path(layout.key_file())),
         format!("include_if_exists {}", path(layout.data.join("postgresql.conf"))),
-        environment.settings.clone(),
     ];
+    lines.extend(wal_size_mib(environment.disk_bytes).map(|mib| format!("max_wal_size = {mib}MB")));
+    lines.push(environment.settings.clone());
     lines.extend(wanted.is_read_only.then(|| "default_transaction_read_only = on".to_owned()));
     let managed = managed(layout, environment, wanted);
     lines.extend(managed.iter().map(|(name, value)| format!("{name} = {}", quote(value))));
 
     Files { settings: lines.join("\n") + "\n", hba: hba(wanted.is_open) }
+}
+
+/// The `max_wal_size` for a disk that Postgres's default of 1 GB would crowd: an eighth of it, but at least four
+/// segments. Postgres recycles that much WAL instead of deleting it.
+fn wal_size_mib(disk_bytes: u64) -> Option<u64> {
+    let mib = ((disk_bytes >> 20) / 8).max(64);
+    (mib < 1024).then_some(mib)
 }
 
 /// Connects to the member in `slot`. The password is in a file, so it appears in no argument or variable.
@@ -148,6 +156,19 @@ mod tests {
             assert!(settings.contains(expected), "{expected} is not in {settings}");
         }
         assert!(!hba.contains("host all"));
+    }
+
+    #[test]
+    fn small_disk_gets_less_wal_unless_the_release_says_otherwise() {
+        let (layout, large) = member();
+        assert!(!render(&layout, &large, &Wanted::default()).settings.contains("max_wal_size"));
+
+        let small = Environment { disk_bytes: 2 << 30, settings: "max_wal_size = 1GB".into(), ..large };
+        let settings = render(&layout, &small, &Wanted::default()).settings;
+        assert!(
+            settings.contains("postgresql.conf'\nmax_wal_size = 256MB\nmax_wal_size = 1GB\n"),
+            "{settings}"
+        );
     }
 
     #[test]
