@@ -15,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+/// The `application_name` of a backup's sessions, which wait by design.
+pub const BACKUP_APPLICATION: &str = "nodectl backup";
+
 /// Shorter waits for a lock are the ordinary order of transactions.
 const WAIT_MS_MIN: u64 = 1000;
 const SLOW_MS_MIN: u64 = 250;
@@ -86,11 +89,11 @@ pub struct Memory {
     pub evicts: bool,
 }
 
-/// The condition on `pg_stat_activity` for the sessions of clients, without the supervisor's and the asking one.
+/// The condition on `pg_stat_activity` for the sessions of clients, without nodectl's own and the asking one.
 fn is_client() -> String {
     format!(
         "backend_type = 'client backend' AND pid <> pg_backend_pid() AND usename <> '{REPLICATION_USER}' \
-         AND NOT (usename = '{SUPERUSER}' AND application_name = 'nodectl')"
+         AND NOT (usename = '{SUPERUSER}' AND application_name IN ('nodectl', '{BACKUP_APPLICATION}'))"
     )
 }
 

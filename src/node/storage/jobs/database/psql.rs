@@ -6,6 +6,7 @@ use nodectl_agent::containers::Host;
 use nodectl_backup::postgres::{BackupEnd, Position, SEGMENT_BYTES};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::database::SUPERUSER;
+use nodectl_model::database::activity::BACKUP_APPLICATION;
 use nodectl_model::database::layout::SOCKET_DIR;
 use nodectl_model::database::users::login::DISABLE_SESSION_TIMEOUTS;
 use nodectl_runtime::{ExecSession, ExecSpec};
@@ -89,7 +90,7 @@ impl Psql {
         let command = format!("psql -XAtqw -v ON_ERROR_STOP=1 -h {SOCKET_DIR} -U {SUPERUSER} -d postgres");
         let spec = ExecSpec {
             command: command.split(' ').map(str::to_owned).collect(),
-            env: vec![("PGOPTIONS".into(), OPTIONS.into()), ("PGAPPNAME".into(), "nodectl backup".into())],
+            env: vec![("PGOPTIONS".into(), OPTIONS.into()), ("PGAPPNAME".into(), BACKUP_APPLICATION.into())],
             ..ExecSpec::default()
         };
 
