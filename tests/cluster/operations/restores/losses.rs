@@ -103,6 +103,8 @@ fn removed_app_missing_volume_and_dead_node_return_with_the_newest_data() {
 #[test]
 fn restore_can_be_undone_under_disk_pressure_and_one_without_room_offers_a_way() {
     with_wiki("", |_, owner| {
+        // Pressure takes only volumes that are large enough to relieve it.
+        owner.server.shell("yes | head -c 10M >d1/volumes/team/wiki/data.1/data/film");
         owner.write("unsaved");
         let restored = owner.run("nodectl backups restore wiki");
         owner.wait_for_rows("backed-up");
@@ -110,6 +112,7 @@ fn restore_can_be_undone_under_disk_pressure_and_one_without_room_offers_a_way()
         // The pressure takes the oldest first, so this volume shows that it has passed over the replaced one.
         owner.run("nodectl backups restore wiki/data --to decoy/data");
         wait_for_text("rows", || owner.server.shell("ls d1/volumes/team/decoy/data.1/data || true"));
+        owner.server.shell("yes | head -c 10M >d1/volumes/team/decoy/data.1/data/film");
         owner.run("nodectl volume rm decoy/data");
         fill_disk(&owner.server, 89);
         owner.server.wait_for("--tenant team volume ls --deleted", "no longer on its node's disk");
