@@ -16,6 +16,7 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 const KINDS: [&str; 8] = ["slack", "discord", "telegram", "teams", "ntfy", "webhook", "email", "heartbeat"];
+const TLS_MODES: [&str; 4] = ["", "starttls", "tls", "none"];
 
 fn silence(form: &mut Form) -> Declared {
     let alert_id = form.subject("Silence alert", "id", "alert silence");
@@ -55,6 +56,11 @@ async fn add_receiver(form: &mut Form) -> Declared {
         password: form.input("password", "Password or bearer token").hint("none").secret().verbatim(),
         from: form.input("from", "From").hint("for email").option("--from"),
         to: form.input("to", "To").hint("for email").options("--to"),
+        tls: form
+            .input("tls", "Encryption")
+            .hint("for email; as the URL implies")
+            .among(&TLS_MODES)
+            .option("--tls"),
         teams: form.input("teams", "Teams").hint("all").options("--team"),
         critical_only: form.switch("--critical-only", "Only critical alerts"),
         deploys: form.switch("--deploys", "Also finished deploys"),
