@@ -170,6 +170,11 @@ fn of_leave(state: &ClusterState, plan: &NodeLeave) -> Vec<String> {
     );
 
     effects.extend(state.nodes.get(&plan.node).and_then(|node| super::effects::keys_on_disk(node)));
+    if state.holds_backups(plan.node) {
+        effects.push(
+            "The built-in store makes new backups elsewhere, and loses the older ones on it.".to_owned(),
+        );
+    }
 
     for group in state.nodes.get(&plan.node).into_iter().flat_map(|node| groups_on(state, node)) {
         let fate = match group.obstacle() {
