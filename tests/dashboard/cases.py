@@ -1,0 +1,158 @@
+"""Work in the dashboard that depends on another service. The CLI only prepares, and checks the results."""
+
+import signal
+
+import services
+from services import HOST, shell
+
+
+def registry(browser):
+    services.registry()
+    browser.open("new?from=image")
+    browser.submit("main form", image="hub.example.com:5000/blog:2")
+    browser.sees("blog:2", within="main form .error")
+
+    browser.submit("main form", image="hub.example.com:5000/blog:1")
+    browser.sees("blog", within="dialog")
+    assert "blog" not in shell("nodectl app ls")
+    browser.submit()
+    shell(f"await 'Hello' curl -s -H 'Host: blog.localhost' http://{HOST}")
+
+
+def forge(browser):
+    token = services.forge()
+    url = f"http://{HOST}:3000/ann/wiki.git"
+    browser.act("new?from=repository", "repo-connect", url=url, token="expired", allow_http=True)
+    browser.sees("Authentication failed", within="dialog .error")
+    assert browser.value("url") == url
+
+    browser.submit(token=token)
+    shell("await one nodectl exec wiki -- cat /version")
+    services.push(token, "two")
+    shell("await two nodectl exec wiki -- cat /version")
+
+    browser.act("apps/wiki?tab=builds", "repo-disconnect")
+    browser.sees("Disconnected")
+    assert shell("nodectl exec wiki -- cat /version") == "two\n"
+
+
+def bucket(browser):
+    server = services.bucket()
+    shell("shop '[process.web]' 'volumes = [\"data:/data\"]'; nodectl exec shop -- sh -c 'echo order >/data/orders'")
+    keys = services.S3_KEYS | {"secret_access_key": "wrong"}
+    browser.act("backups", "backup-store", url="s3://backups/shop", endpoint=f"http://{HOST}:8333", **keys)
+    browser.sees("the store was not set", within="dialog .error")
+    assert browser.value("url") == "s3://backups/shop"
+
+    browser.submit(**services.S3_KEYS)
+    browser.sees("Backups are on")
+    shell("await '^shop/data.1 +ok' nodectl backups show; nodectl exec shop -- rm /data/orders")
+    browser.act("volumes/shop/data.1", "backup-verify")
+    browser.sees("verified")
+
+    # Pages still open while the store hangs.
+    server.send_signal(signal.SIGSTOP)
+    browser.open("backups")
+    browser.sees("s3://backups/shop")
+    server.send_signal(signal.SIGCONT)
+
+    browser.act("volumes/shop/data.1", "restore")
+    shell("await order nodectl exec shop -- cat /data/orders")
+
+
+def certificates(browser):
+    shell("nodectl deploy --image shop:1.4 --app site")
+    browser.act("apps/site?tab=routes", "domain-add", host="site.example.com")
+    shell(f"await Pebble sh -c 'openssl s_client -connect {HOST}:443 -servername site.example.com </dev/null'")
+    browser.open("apps/site?tab=routes")
+    browser.sees("Pebble Intermediate CA")
+
+    shell("nodectl ingress set --acme-directory https://ca.example.com:14001/dir")
+    browser.act("apps/site?tab=routes", "domain-add", host="news.example.com")
+    browser.sees("ca.example.com:14001")
+    shell("nodectl ingress set --acme-directory https://ca.example.com:14000/dir")
+
+
+def receivers(browser):
+    def test(name, **fields):
+        browser.act("alerts", "receiver-add", name=name, **fields)
+        browser.sees(f"Saved receiver {name}.")
+        browser.act("alerts", f"receiver-test?name={name}")
+
+    bodies = services.chat()
+    for kind in ["slack", "discord", "teams"]:
+        test(kind, kind=kind, url=f"http://{HOST}:9000/hook")
+        browser.sees(f"Delivered to {kind}.")
+    assert len(bodies) == 3
+
+    inbox = services.mail()
+    addresses = {"from": "ops@example.com", "to": "ann@example.com"}
+    test("mail", kind="email", url=f"smtp://{HOST}:2525", tls="none", **addresses)
+    browser.sees("Delivered to mail.")
+    assert "To: ann@example.com" in inbox.read_text()
+
+    test("revoked", kind="slack", url=f"http://{HOST}:9000/revoked")
+    browser.sees("403", within="dialog .error")
+    with services.silent(9001):
+        test("silent", kind="slack", url=f"http://{HOST}:9001/hook")
+        browser.sees("no response", within="dialog .error")
+
+
+def valkey(browser):
+    services.valkey_image()
+    shell("nodectl deploy --image shop:1.4 --app cart")
+    browser.act("databases", "db-create", engine="valkey", name="cache", image="shop:1.4")
+    browser.sees("VALKEY_VERSION", within="dialog .error")
+    browser.submit(image="valkey:9")
+    browser.until("return $('h1').textContent === 'cache' && $('.heading .badge').textContent === 'ready'")
+    browser.act("databases/cache", "db-attach", app="cart")
+    browser.sees("REDIS_URL")
+    shell("await @cache.internal nodectl exec cart -- env; nodectl db connect cache SET item teapot")
+
+    shell("nodectl backups run cache; nodectl db connect cache DEL item")
+    browser.act("volumes/cache/data.1", "restore")
+    shell("await teapot nodectl db connect cache GET item")
+
+
+def single_sign_on(browser):
+    dashboard = "https://dash.example.com"
+    issuer = services.identity_provider(dashboard)
+    shell(f"""nodectl ingress set --dashboard-host dash.example.com
+        nodectl user oidc set --issuer {issuer} --client-id nodectl --client-secret-file ~/client-secret --ca ~/ca.pem
+        nodectl user oidc map dev default --role viewer
+        await 'single sign-on' curl -sk {dashboard}/ui/login""")
+
+    def sign_in(account):
+        browser.until("$('[name=account]').value = arguments[0]; $('button').click(); return true", account)
+
+    browser.open(f"{dashboard}/ui/login")
+    browser.click("a.primary")
+    sign_in("eve")
+    browser.sees("eve@example.com")
+    assert browser.run("return $('main[data-live]') === null")
+
+    browser.until("[...document.links].find((link) => link.text === 'Use another account').click(); return true")
+    sign_in("ann")
+    browser.until("return $('main[data-live]') !== null")
+    browser.open(f"{dashboard}/ui/databases")
+    assert browser.run("return $('main[data-live]') !== null && $('[data-dialog*=db-create]') === null")
+
+
+def drain(browser):
+    shell("""postgres_image postgres:15; nodectl db add postgres main --image postgres:15 --members 3
+        nodectl db connect main -c 'CREATE TABLE orders AS SELECT 42 AS id'""")
+    node = shell("nodectl db show main | grep -m1 -E 'node-.*primary|primary.*node-' | grep -o 'node-[0-9]'").strip()
+
+    browser.dialog(f"nodes/{node}", "drain")
+    browser.sees("main", within="dialog")
+    browser.submit()
+    browser.sees(f"Draining {node}.")
+    shell(f"await 'node-[^{node[-1]}].*primary|primary.*node-[^{node[-1]}]' nodectl db show main")
+    shell("await 42 nodectl db connect main -Atc 'TABLE orders'")
+
+
+# The function of the manual's tests that starts the cluster, and the cases that share it.
+CLUSTERS = {
+    "one_node": [registry, forge, bucket, certificates, receivers, valkey, single_sign_on],
+    "three_nodes": [drain],
+}
