@@ -1,4 +1,4 @@
-//! Names an app's busiest clients for `why`, from the requests that the proxies have in memory.
+//! Names an app's busiest and refused clients for `why`, from the requests that the proxies have in memory.
 
 use super::blocks::trusted_proxies;
 use crate::public::scope::Scope;
@@ -32,6 +32,9 @@ struct Visit {
     client: IpAddr,
     user_agent: Option<String>,
     peer: Option<String>,
+    status: u16,
+    /// `None` if the proxy answered by itself.
+    release: Option<u64>,
 }
 
 #[derive(Default)]
@@ -51,7 +54,7 @@ struct Context<'a> {
 }
 
 impl Api {
-    /// Empty unless `subject` names an app or a process that has a busy client.
+    /// Empty unless `subject` names an app or a process that has a busy client, or refuses most requests.
     pub(crate) async fn explain_clients(
         &self,
         state: &ClusterState,
@@ -71,16 +74,18 @@ impl Api {
             process: subject.process.map(|process| process.to_string()).unwrap_or_default(),
             after_unix_nanos: since_ms.saturating_mul(1_000_000),
         };
-        let mut visits = self.recent_visits(state, query).await;
+        let visits = self.recent_visits(state, query).await;
 
         let blocked = NetworkSet::new(state.blocks(None).into_iter().chain(state.blocks(Some(&app.key))));
-        visits.retain(|visit| !blocked.contains(visit.client, || now_ms));
+        let (of_blocked, visits): (Vec<Visit>, Vec<Visit>) =
+            visits.into_iter().partition(|visit| blocked.contains(visit.client, || now_ms));
+        let refusals = describe_refusals(&of_blocked, &visits, &app.key);
         let context = Context {
             app: &app.key,
             trusted: trusted_proxies(state),
             is_administrator: auth::is_administrator(),
         };
-        describe(visits, &context)
+        refusals.into_iter().chain(describe(visits, &context)).collect()
     }
 
     async fn recent_visits(&self, state: &ClusterState, query: v1::NodeAccessLogRequest) -> Vec<Visit> {
@@ -94,6 +99,23 @@ impl Api {
         let entries = join_all(calls).await.into_iter().flatten().flatten().flat_map(|reply| reply.entries);
         entries.filter_map(|entry| serde_json::from_str(&entry.json).ok()).collect()
     }
+}
+
+/// A block or an `allow` list that shuts out most visitors raises no alert, because its responses are intended.
+fn describe_refusals(of_blocked: &[Visit], of_others: &[Visit], app: &AppKey) -> Option<String> {
+    let total = of_blocked.len() + of_others.len();
+    let refused =
+        |visits: &[Visit]| visits.iter().filter(|it| it.status == 403 && it.release.is_none()).count();
+    let causes = [
+        (refused(of_blocked), format!("a block: see `nodectl ingress block ls -a {app}`")),
+        (
+            refused(of_others),
+            format!("a route's restriction or an earlier block: see `nodectl ingress route ls {app}`"),
+        ),
+    ];
+
+    let (count, cause) = causes.into_iter().find(|(count, _)| *count >= REQUESTS_MIN && count * 2 > total)?;
+    Some(format!("{count} of the last {total} requests got 403 from {cause}"))
 }
 
 fn describe(visits: Vec<Visit>, context: &Context<'_>) -> Vec<String> {
@@ -166,6 +188,8 @@ mod tests {
                 client: address.parse().unwrap(),
                 user_agent: Some(format!("agent {}", number % agents)),
                 peer: peer.map(str::to_owned),
+                status: 200,
+                release: Some(1),
             }));
         }
         let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
@@ -195,6 +219,28 @@ mod tests {
             assert!(!advice.contains("block"), "{advice}");
             assert!(!lines(&[(30, "10.0.0.5", peer, agents)], false)[1].contains("10.9.0.0"));
         }
+    }
+
+    #[test]
+    fn a_block_or_a_restriction_is_named_if_it_refuses_most_requests() {
+        let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+        let visits = |count: usize, fields: &str| -> Vec<Visit> {
+            let json = format!(r#"{{"client": "192.0.2.1", {fields}}}"#);
+            (0..count).map(|_| serde_json::from_str(&json).unwrap()).collect()
+        };
+        let refused = |count| visits(count, r#""status": 403"#);
+        let served = |count| visits(count, r#""status": 403, "release": 2"#);
+
+        assert_eq!(
+            describe_refusals(&refused(30), &served(5), &app).unwrap(),
+            "30 of the last 35 requests got 403 from a block: see `nodectl ingress block ls -a shop`"
+        );
+        assert_eq!(
+            describe_refusals(&[], &refused(30), &app).unwrap(),
+            "30 of the last 30 requests got 403 from a route's restriction or an earlier block: see `nodectl ingress route ls shop`"
+        );
+        assert_eq!(describe_refusals(&refused(30), &served(30), &app), None);
+        assert_eq!(describe_refusals(&[], &refused(19), &app), None);
     }
 
     #[test]

@@ -43,7 +43,8 @@ pub async fn run(
 
 fn print(out: &Out, app: &str, reply: &IncidentsReply) -> anyhow::Result<()> {
     let incidents = match reply.incidents.len() + reply.omitted as usize {
-        0 => "no incidents".to_owned(),
+        0 if reply.warnings.is_empty() => "no incidents".to_owned(),
+        0 => "no incidents in the records that could be read".to_owned(),
         1 => "1 incident".to_owned(),
         count => format!("{count} incidents"),
     };
