@@ -26,8 +26,9 @@ fn said(stage: &Stage, node: &str, description: &str) -> usize {
 #[test]
 #[ignore = "long: just test-full"]
 fn node_with_a_full_disk_drops_out_and_catches_up_later() {
-    // Room for the log's reserve several times over, and for the images.
-    let size = 64 << 20;
+    // The healthy disks must hold the filler three times: in the log, in a snapshot, and in the backup that each
+    // server writes after its first minute.
+    let size = 160 << 20;
     let disks = move |data: &std::path::Path| {
         [1, 2, 3].map(|n| (format!("node-{n}"), Disk::at(&data.join(format!("nodes/node-{n}")), size)))
     };
