@@ -359,5 +359,14 @@ def run(rows: list[str], nodes: int) -> dict[str, list[bool]]:
     for scenario in (scenario for scenario in DISK_SCENARIOS if scenario.__name__ in rows or not rows):
         for server in COMMANDS:
             results.setdefault(scenario.__name__, []).append(exercise(scenario, server))
-            (DISK / "other").unlink(missing_ok=True)
+            free_the_disk(nodes)
     return results
+
+
+def free_the_disk(nodes: int) -> None:
+    """Deletes what a scenario has written, so that the next one has the whole disk."""
+    (DISK / "other").unlink(missing_ok=True)
+    node = DISK / "data" if nodes == 1 else DISK / "data/nodes/node-1"
+    for path in node.glob("volumes/default/*/data.1/data/*"):
+        if path.is_file():
+            path.unlink()
