@@ -112,6 +112,23 @@ async fn dry_run_fails_as_its_call_would_and_for_a_method_with_outside_effects()
     assert!(refusal.message().starts_with("\"Backups/Run\" has no dry run"), "{refusal}");
 }
 
+#[tokio::test]
+async fn dry_run_of_a_quota_warns_of_the_limits_that_are_exceeded() {
+    let world = World::new().await;
+    world.deployed(SHOP).await;
+    let quota = Some(v1::Quota { instances: Some(1), ..Default::default() });
+    let request = v1::SetQuotaRequest { name: "default".into(), quota, replaces_all: true };
+
+    assert_eq!(
+        dry_run(&world, rpc::tenants::SET_QUOTA, request).await.unwrap().effects,
+        [
+            "The quota of tenant default becomes: instance limit 1. It is now: unlimited.",
+            "warning: tenant default is over its quota and cannot grow: the instance quota is 1, with 2 in use. Scale \
+             down or stop an app"
+        ]
+    );
+}
+
 fn confirming<T>(plan: &v1::DryRun, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert("nodectl-plan", plan.fingerprint.parse().unwrap());

@@ -40,6 +40,11 @@ enum Kind {
     Dependency,
     Value,
     Stack,
+    Quota,
+    Receiver,
+    Destination,
+    Sink,
+    Key,
 }
 
 impl Kind {
@@ -63,6 +68,11 @@ impl Kind {
             Self::Dependency => &["The dependency of"],
             Self::Value => &["the values"],
             Self::Stack => &["Deletes"],
+            Self::Quota => &["The quota of"],
+            Self::Receiver => &["gets no more", "is blocked"],
+            Self::Destination => &["is no longer allowed"],
+            Self::Sink => &["Log sink "],
+            Self::Key => &["can no longer push"],
         }
     }
 }
@@ -155,6 +165,7 @@ fn add_owner(world: &World, name: &str, tenant: &str) {
 
 async fn check(world: &World, method: &str, request: Bytes) -> Result<Vec<String>, Status> {
     let before = world.store.state();
+    let listed_before = listed_facts(world).await?;
     let dry_run = v1::DryRunRequest { method: method.to_owned(), request: request.clone() };
     let plan = call(world, rpc::dry_runs::SHOW.name, dry_run.encode_to_vec().into()).await?;
     let plan = v1::DryRun::decode(plan).unwrap();
@@ -168,7 +179,8 @@ async fn check(world: &World, method: &str, request: Bytes) -> Result<Vec<String
     for app in &plan.apps {
         lines.extend(app.differences.iter().map(|it| format!("{} {} differs", app.app, it.key)));
     }
-    let changed = changes(&facts(&before), &facts(&after));
+    let mut changed = changes(&facts(&before), &facts(&after));
+    changed.extend(changes(&listed_before, &listed_facts(world).await?));
     let mut faults = Vec::from_iter(changed.is_empty().then(|| "the case changes nothing".to_owned()));
     for (kind, name) in changed {
         let names_it =
@@ -186,6 +198,20 @@ async fn check(world: &World, method: &str, request: Bytes) -> Result<Vec<String
             .then(|| format!("{ended} instances ended, but the plan is {lines:?}")),
     );
     Ok(faults)
+}
+
+/// The facts that only the API can read from the state.
+async fn listed_facts(world: &World) -> Result<Facts, Status> {
+    let mut facts = Facts::new();
+    let receivers = call(world, rpc::alerts::LIST_RECEIVERS.name, Bytes::new()).await?;
+    for receiver in v1::AlertReceiverList::decode(receivers).unwrap().receivers {
+        facts.insert((Kind::Receiver, receiver.name), receiver.error);
+    }
+    let keys = call(world, rpc::ssh_keys::LIST.name, Bytes::new()).await?;
+    for key in v1::SshKeyList::decode(keys).unwrap().keys {
+        facts.insert((Kind::Key, key.fingerprint), key.name);
+    }
+    Ok(facts)
 }
 
 fn changes(before: &Facts, after: &Facts) -> BTreeSet<(Kind, String)> {
@@ -268,6 +294,16 @@ fn facts(state: &ClusterState) -> Facts {
     }
     for (name, _) in state.settings_under(nodectl_model::tenant::PREFIX) {
         add(Kind::Tenant, name.to_owned(), String::new());
+        let quota = state.tenant(&TenantName::new(name).unwrap()).quota;
+        if !quota.is_unlimited() {
+            add(Kind::Quota, name.to_owned(), quota.to_string());
+        }
+    }
+    for destination in nodectl_controller::alert::destination::list(state) {
+        add(Kind::Destination, destination, String::new());
+    }
+    for (name, _) in state.settings_under(nodectl_model::cluster::services::LOG_SINKS) {
+        add(Kind::Sink, name.to_owned(), String::new());
     }
     for (key, request) in state.requests_to_tenant(&TenantName::default_tenant()) {
         add(Kind::Dependency, key.consumer.qualified(), request.status.to_string());

@@ -15,7 +15,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("user-remove", Owner, remove_user).destructive(),
     Action::new("token-revoke", Owner, revoke_token).destructive(),
     Action::new("key-add", AppDeployer, add_key).without_dry_run(),
-    Action::new("key-remove", Owner, remove_key).without_dry_run().destructive(),
+    Action::new("key-remove", Owner, remove_key).destructive(),
 ];
 
 const ROLES: [TenantRole; 3] = [TenantRole::Viewer, TenantRole::Deployer, TenantRole::Owner];

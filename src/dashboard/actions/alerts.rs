@@ -10,9 +10,9 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("unsilence", AppDeployer, unsilence).without_dry_run(),
     Action::reading("receiver-add", Owner, |form| Box::pin(add_receiver(form))).without_dry_run(),
     Action::new("receiver-test", Owner, test_receiver).without_dry_run(),
-    Action::new("receiver-remove", Owner, remove_receiver).without_dry_run().destructive(),
+    Action::new("receiver-remove", Owner, remove_receiver).destructive(),
     Action::new("destination-add", Administrator, add_destination).without_dry_run(),
-    Action::new("destination-remove", Administrator, remove_destination).without_dry_run().destructive(),
+    Action::new("destination-remove", Administrator, remove_destination).destructive(),
 ];
 
 const KINDS: [&str; 8] = ["slack", "discord", "telegram", "teams", "ntfy", "webhook", "email", "heartbeat"];
@@ -103,7 +103,6 @@ fn add_destination(form: &mut Form) -> Declared {
 
 fn remove_destination(form: &mut Form) -> Declared {
     let destination = form.subject("Remove", "name", "alert destination rm");
-    form.note("Tenants' receivers there get no more alerts, unless another destination covers them.");
     Ok(change_destination(rpc::self_service::REMOVE_DESTINATION, destination, "Removed"))
 }
 

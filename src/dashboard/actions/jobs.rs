@@ -9,10 +9,10 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("job-run", AppDeployer, run).without_dry_run(),
     Action::new("job-pause", AppDeployer, pause).without_dry_run(),
     Action::new("job-resume", AppDeployer, resume).without_dry_run(),
-    Action::new("job-stop", AppDeployer, stop).without_dry_run().destructive(),
-    Action::new("job-retry", AppDeployer, retry).without_dry_run(),
-    Action::new("job-skip", AppDeployer, skip).without_dry_run().destructive(),
-    Action::new("task-cancel", AppDeployer, cancel_task).without_dry_run().destructive(),
+    Action::new("job-stop", AppDeployer, stop).urgent().destructive(),
+    Action::new("job-retry", AppDeployer, retry),
+    Action::new("job-skip", AppDeployer, skip).destructive(),
+    Action::new("task-cancel", AppDeployer, cancel_task).urgent().destructive(),
 ];
 
 fn run(form: &mut Form) -> Declared {
@@ -49,14 +49,12 @@ fn stop(form: &mut Form) -> Declared {
 
 fn retry(form: &mut Form) -> Declared {
     let request = step(form, "Retry")?;
-    form.note("A run that has ended continues with the serving release.");
     let message = format!("{} #{} continues.", request.job, request.run);
     Ok(announce(rpc::job_control::RETRY, request, message))
 }
 
 fn skip(form: &mut Form) -> Declared {
     let request = step(form, "Skip")?;
-    form.note("The run continues as if this action had succeeded.");
     let message = format!("{} #{} continues.", request.job, request.run);
     Ok(announce(rpc::job_control::SKIP, request, message))
 }

@@ -14,7 +14,7 @@ use tonic::Status;
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::reading("tenant-create", Viewer, |form| Box::pin(create(form))).without_dry_run(),
-    Action::reading("tenant-quota", Administrator, |form| Box::pin(set_quota(form))).without_dry_run(),
+    Action::reading("tenant-quota", Administrator, |form| Box::pin(set_quota(form))),
     Action::new("tenant-remove", Viewer, remove).destructive(),
     Action::reading("self-service", Administrator, |form| Box::pin(set_self_service(form))).without_dry_run(),
 ];

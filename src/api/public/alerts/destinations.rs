@@ -1,5 +1,6 @@
 //! Changes the list of destinations that tenants' receivers may have.
 
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault};
 use nodectl_controller::alert::destination::{self, Destination};
 use nodectl_controller::alert::is_blocked;
@@ -44,7 +45,14 @@ impl Api {
         }
         list.retain(|other| *other != destination);
 
-        self.store_destinations(&state, &list, destination, "removed").await
+        let change = self.store_destinations(&state, &list, destination, "removed").await?;
+        forecast::add_effects([format!(
+            "Destination {} is no longer allowed for tenants' receivers.",
+            change.destination
+        )]);
+        let blocked = change.blocked_receivers.iter();
+        forecast::add_effects(blocked.map(|name| format!("Receiver {name} is blocked, and gets no alerts.")));
+        Ok(change)
     }
 
     async fn store_destinations(

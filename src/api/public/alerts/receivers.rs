@@ -2,6 +2,7 @@
 //!
 //! A tenant's receiver is called `TENANT/NAME`. Administrators use that name, and owners may leave the tenant out.
 
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault, auth};
 use nodectl_controller::alert::receiver::{Endpoint, Kind, Receiver, SmtpTls};
 use nodectl_controller::alert::records::{RECEIVER, Records, receiver_key};
@@ -103,8 +104,21 @@ impl Api {
 
     pub(super) async fn delete_receiver(&self, written: &str) -> Result<(), Fault> {
         let name = Name::resolve(written)?;
-        find(&Records::of(&self.view(false).await?.state), &name)?;
-        self.write_settings(vec![SettingWrite::remove(receiver_key(&name.qualified()))]).await
+        let records = Records::of(&self.view(false).await?.state);
+        let receiver = find(&records, &name)?;
+        self.write_settings(vec![SettingWrite::remove(receiver_key(&name.qualified()))]).await?;
+
+        let messages = if receiver.takes_alerts() { "alerts" } else { "heartbeats" };
+        forecast::add_effects([format!(
+            "Receiver {written} gets no more {messages}, and its URL is deleted."
+        )]);
+        let alerted =
+            records.receivers.values().filter(|other| name.is_beside(other) && other.takes_alerts());
+        if receiver.takes_alerts() && alerted.count() == 1 {
+            let owner = name.tenant.map_or("the cluster".to_owned(), |tenant| format!("tenant {tenant}"));
+            forecast::add_warnings([format!("{owner} has no other receiver of alerts")]);
+        }
+        Ok(())
     }
 
     pub(super) async fn send_test_alert(&self, written: &str) -> Result<(), Fault> {

@@ -27,6 +27,7 @@ use tower::ServiceExt;
 
 /// The methods that change only replicated state, or that skip their other effects if `Api::is_dry_run` is set.
 pub(crate) const METHODS: &[&str] = &[
+    rpc::alerts::REMOVE_RECEIVER.name,
     rpc::apps::CANCEL_DEPLOYMENT.name,
     rpc::apps::DEPLOY.name,
     rpc::apps::PAUSE.name,
@@ -65,6 +66,10 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::edits::SET.name,
     rpc::edits::SET_SECRET.name,
     rpc::git_deploys::DEPLOY.name,
+    rpc::job_control::RETRY.name,
+    rpc::job_control::SKIP.name,
+    rpc::jobs::STOP.name,
+    rpc::logs::REMOVE_SINK.name,
     rpc::node_maintenance::LEAVE.name,
     rpc::node_maintenance::MOVE_VOLUME.name,
     rpc::node_maintenance::REBOOT.name,
@@ -82,10 +87,14 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::repositories::DISCONNECT_APP.name,
     rpc::secrets::REMOVE.name,
     rpc::secrets::SET.name,
+    rpc::self_service::REMOVE_DESTINATION.name,
     rpc::self_service::REMOVE_TENANT.name,
+    rpc::ssh_keys::REMOVE.name,
     rpc::stacks::REMOVE.name,
+    rpc::tasks::CANCEL.name,
     rpc::tenants::REMOVE.name,
     rpc::tenants::REMOVE_USER.name,
+    rpc::tenants::SET_QUOTA.name,
     rpc::tenants::SET_ROLE.name,
     rpc::tokens::REVOKE.name,
     rpc::volume_lifecycle::PURGE.name,

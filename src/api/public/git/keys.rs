@@ -7,6 +7,7 @@
 
 use crate::auth::{self, Call, Credential};
 use crate::git;
+use crate::public::dry_runs::forecast;
 use crate::public::images::ImageScope;
 use crate::{Api, Fault, Store, tenant};
 use nodectl_model::ClusterState;
@@ -70,6 +71,15 @@ pub(super) struct Key {
 }
 
 impl Key {
+    fn describe_removal(&self) -> String {
+        let scope = match &self.grant {
+            Some(Grant { app: Some(app), .. }) => format!("app {app}"),
+            Some(grant) => format!("tenant {}", grant.tenant),
+            None => "the cluster".to_owned(),
+        };
+        format!("Key {} ({}) can no longer push to {scope}.", self.name, self.fingerprint)
+    }
+
     /// `id` is the setting's key after [`SSH_KEYS`].
     fn read((id, setting): (&str, &Setting)) -> Option<Self> {
         let Some(id) = id.strip_prefix(TENANT_AREA) else {
@@ -313,6 +323,7 @@ impl v1::ssh_keys_server::SshKeys for Api {
 
         let writes = removed.iter().map(|key| SettingWrite::remove(key.setting_key())).collect();
         self.write_settings(writes).await?;
+        forecast::add_effects(removed.iter().map(Key::describe_removal));
         self.key_list(&tenant, removed)
     }
 }

@@ -1,8 +1,10 @@
 //! The JobControl service: pausing jobs, and retrying or skipping the actions of a run.
 
 use super::{find_app, find_job};
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault};
 use nodectl_model::app::job::CatchUp;
+use nodectl_model::task::State;
 use nodectl_model::task::job::{JobKey, Run};
 use nodectl_proto::v1;
 use nodectl_scheduler::jobs::Draft;
@@ -63,7 +65,12 @@ impl v1::job_control_server::JobControl for Api {
         self.store.view().state.check_outside_effect("run jobs").map_err(Fault::from)?;
 
         let (by, action) = (self.by(), Some(request.action.as_str()).filter(|name| !name.is_empty()));
-        let change = |draft: &mut Draft<'_>| draft.retry(request.run, action, &by).map(|run| vec![run]);
+        let change = |draft: &mut Draft<'_>| -> Result<Vec<Run>, String> {
+            let run = draft.retry(request.run, action, &by)?;
+            let action = action.unwrap_or("its failed actions");
+            report_continuation(&key, &run, &format!("with another attempt of {action}"));
+            Ok(vec![run])
+        };
         Ok(Response::new(self.change_job(&key, false, &change).await?))
     }
 
@@ -75,7 +82,14 @@ impl v1::job_control_server::JobControl for Api {
         let key = self.job_to_control(&request.tenant, &request.app, &request.job).await?;
 
         let (by, action) = (self.by(), Some(request.action.as_str()).filter(|name| !name.is_empty()));
-        let change = |draft: &mut Draft<'_>| draft.skip(request.run, action, &by).map(|run| vec![run]);
+        let change = |draft: &mut Draft<'_>| -> Result<Vec<Run>, String> {
+            let run = draft.skip(request.run, action, &by)?;
+            let action = action.unwrap_or("its action");
+            report_continuation(&key, &run, &format!("as if {action} had succeeded"));
+            let is_running = run.state == State::Running;
+            forecast::add_effects(is_running.then(|| format!("Any running task of {action} is cancelled.")));
+            Ok(vec![run])
+        };
         Ok(Response::new(self.change_job(&key, false, &change).await?))
     }
 }
@@ -85,6 +99,15 @@ impl Api {
         let state = self.view(false).await?.state;
         find_job(&state, find_app(&state, tenant, app)?, job)
     }
+}
+
+/// For the dry run of a retry or a skip.
+fn report_continuation(key: &JobKey, run: &Run, manner: &str) {
+    forecast::add_effects([format!("Run #{} of job {key} continues {manner}.", run.request.number)]);
+    let had_ended = run.state == State::Queued;
+    forecast::add_effects(
+        had_ended.then(|| "It has ended, so it starts again on the serving release.".to_owned()),
+    );
 }
 
 fn catch_up_policy(text: &str) -> Result<Option<CatchUp>, Fault> {

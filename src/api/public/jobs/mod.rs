@@ -7,6 +7,7 @@ mod upstream;
 pub(crate) use show::explain;
 pub(crate) use upstream::check_deploy;
 
+use crate::public::dry_runs::forecast;
 use crate::public::workloads::target;
 use crate::{Api, Fault, StoreError, tenant};
 use nodectl_model::ClusterState;
@@ -15,6 +16,7 @@ use nodectl_model::app::job::schedule::Schedule;
 use nodectl_model::command::Rejection;
 use nodectl_model::ids::AppKey;
 use nodectl_model::syntax::suggest::nearest;
+use nodectl_model::task::State;
 use nodectl_model::task::job::{JobKey, Run, STATE_PREFIX, Trigger};
 use nodectl_proto::v1;
 use nodectl_scheduler::jobs::{Draft, QUEUE_MAX};
@@ -111,15 +113,24 @@ impl v1::jobs_server::Jobs for Api {
         let key = find_job(&state, find_app(&state, &request.tenant, &request.app)?, &request.job)?;
         let by = self.by();
         let (number, reason) = ((request.run != 0).then_some(request.run), format!("stopped by {by}"));
+        let has_cleanup = state.scheduled_job(&key).is_some_and(|spec| spec.cleanup.is_some());
         let change = |draft: &mut Draft<'_>| match (draft.cancel(number, &reason), number) {
             (_, Some(number)) if draft.is_cleaning_up(number) => Err(format!(
                 "run {number} is running its cleanup; cancel that with `nodectl job skip {key} {number} cleanup`"
             )),
-            (runs, Some(number)) if runs.is_empty() => draft
-                .dismiss(number, &by)
-                .map(|run| vec![run])
-                .ok_or_else(|| format!("run {number} of job {key} is not queued or running")),
-            (runs, _) => Ok(runs),
+            (runs, Some(number)) if runs.is_empty() => {
+                let dismissed = draft.dismiss(number, &by);
+                let run =
+                    dismissed.ok_or_else(|| format!("run {number} of job {key} is not queued or running"))?;
+                forecast::add_effects([format!(
+                    "The failure of run #{number} of job {key} is no longer reported."
+                )]);
+                Ok(vec![run])
+            }
+            (runs, _) => {
+                forecast::add_effects(runs.iter().map(|run| describe_stop(&key, run, has_cleanup)));
+                Ok(runs)
+            }
         };
         Ok(Response::new(self.change_job(&key, false, &change).await?))
     }
@@ -155,6 +166,15 @@ impl Api {
 
         Err(Fault::Unavailable(format!("job {key} is changing too quickly; try again")))
     }
+}
+
+fn describe_stop(key: &JobKey, run: &Run, has_cleanup: bool) -> String {
+    let fate = match run.state {
+        State::Cancelled => "is cancelled before it starts",
+        _ if has_cleanup => "is stopped with its tasks, and then runs its cleanup",
+        _ => "is stopped with its tasks",
+    };
+    format!("Run #{} of job {key} {fate}.", run.request.number)
 }
 
 fn backfill_times(spec: &JobSpec, period: &v1::JobBackfill, last_ms: u64) -> Result<Vec<u64>, String> {

@@ -4,6 +4,7 @@
 
 use super::nodes::within;
 use crate::peer::logs::{sink_statuses, to_fault};
+use crate::public::dry_runs::forecast;
 use crate::public::scope::Scope;
 use crate::{Api, Fault};
 use futures_util::future::join_all;
@@ -75,6 +76,9 @@ impl Api {
             return Err(Fault::NotFound(format!("there is no log sink {name}: {hint}")));
         }
 
+        forecast::add_effects([format!(
+            "Log sink {name} gets no more lines, not even those that are waiting."
+        )]);
         self.write_settings(vec![SettingWrite::remove(key)]).await
     }
 

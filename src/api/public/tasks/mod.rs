@@ -20,6 +20,7 @@ mod revert_trial;
 mod start;
 mod volumes;
 
+use crate::public::dry_runs::forecast;
 use crate::public::images::ImageScope;
 use crate::public::logs::Redactor;
 use crate::public::workloads::target;
@@ -126,7 +127,10 @@ impl v1::tasks_server::Tasks for Api {
             return Err(Fault::Conflict(hint).into());
         }
 
-        if task.is_delegated {
+        if self.is_dry_run {
+            let Task { id, kind, owner, .. } = &task;
+            forecast::add_effects([format!("Task {id}, a {} of {owner}, is cancelled.", kind.name())]);
+        } else if task.is_delegated {
             self.sweep_node(
                 task.node(),
                 v1::SweepTasksRequest { cancel: vec![task.id], ..Default::default() },

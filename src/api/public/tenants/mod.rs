@@ -53,8 +53,12 @@ impl v1::tenants_server::Tenants for Api {
     ) -> Result<Response<v1::SetQuotaReply>, Status> {
         let v1::SetQuotaRequest { name, quota, replaces_all } = request.into_inner();
         let (tenant, mut limits) = (parse_name(&name)?, quota.unwrap_or_default().into());
+        let state = self.view(false).await?.state;
         if !replaces_all {
-            limits = quota::keep_unknown_limits(limits, self.view(false).await?.state.tenant(&tenant).quota);
+            limits = quota::keep_unknown_limits(limits, state.tenant(&tenant).quota);
+        }
+        if self.is_dry_run {
+            quota::report_change(&state, &tenant, limits);
         }
 
         self.change_tenant(TenantChange::SetQuota { tenant, quota: limits }).await?;

@@ -1,5 +1,6 @@
 //! The parts of quotas that need more than the state machine has: pushed content, and the sizes of volumes.
 
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault};
 use nodectl_controller::volume_sizes::VolumeMeter;
 use nodectl_images::registry::usage::attached_bytes;
@@ -48,10 +49,22 @@ pub(super) fn keep_unknown_limits(requested: Quota, current: Quota) -> Quota {
     }
 }
 
+/// For the dry run of a new quota.
+pub(super) fn report_change(state: &ClusterState, tenant: &TenantName, new: Quota) {
+    let old = state.tenant(tenant).quota;
+    if new != old {
+        forecast::add_effects([format!("The quota of tenant {tenant} becomes: {new}. It is now: {old}.")]);
+    }
+    forecast::add_warnings(overruns(state, tenant, new));
+}
+
 /// Lines for `nodectl why APP`: the limits that its tenant is over.
 pub(crate) fn explain(state: &ClusterState, subject: &Subject) -> Vec<String> {
     let Subject::App(app) = subject else { return Vec::new() };
-    let (tenant, quota) = (&app.tenant, state.tenant(&app.tenant).quota);
+    overruns(state, &app.tenant, state.tenant(&app.tenant).quota)
+}
+
+fn overruns(state: &ClusterState, tenant: &TenantName, quota: Quota) -> Vec<String> {
     if quota.is_unlimited() {
         return Vec::new();
     }
