@@ -141,6 +141,11 @@ async fn prepare(
 
     let (app, built) = match method {
         Method::Image => (args.name.clone().unwrap_or_default(), None),
+        Method::Site { app, dir } if options.skips_build => {
+            // An upload would move the image's name. The scan finds the errors of the files.
+            Folder::scan(&dir, options.site_files())?;
+            (app, Some(nodectl_proto::UNBUILT_IMAGE.to_owned()))
+        }
         Method::Site { app, dir } => {
             let downloads = match &source {
                 Source::Manifest { file_name, text, .. } => {
