@@ -87,6 +87,11 @@ impl Access {
         DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: false }
     }
 
+    /// Whether the deploy of a commit has to wait for another rollout, or for a removal.
+    pub fn is_busy(&self, state: &ClusterState) -> bool {
+        crate::job::apps_named(state, &self.app).iter().any(|app| app.deployment.is_some() || app.removing)
+    }
+
     /// `None` for a plain git server.
     pub async fn client(&self, state: &ClusterState) -> Result<Option<Client>, client::Error> {
         let Some(endpoint) = &self.connection.api else { return Ok(None) };

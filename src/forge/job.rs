@@ -243,7 +243,7 @@ impl Follower {
     async fn deploy_branch(&self, attempt: Attempt) -> Result<Attempt, Fault> {
         let (app, connection) = (&self.access.app, &self.access.connection);
         // A rollout may be a person's canary, or that of the previous leader.
-        if self.is_busy(app) {
+        if self.access.is_busy(&self.state()) {
             let fingerprint = self.fingerprint(Target::Branch, attempt.request);
             let message = "another rollout of the app has to end first".to_owned();
             self.record(
@@ -251,7 +251,7 @@ impl Follower {
                 &Attempt { message, fingerprint: fingerprint.clone(), ..attempt.clone() },
             )
             .await?;
-            while self.is_busy(app) {
+            while self.access.is_busy(&self.state()) {
                 tokio::time::sleep(BUSY_POLL_INTERVAL).await;
             }
             // The branch may have moved meanwhile, so the step is planned again.
@@ -318,11 +318,6 @@ impl Follower {
         let options =
             DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: true };
         self.roll_out(target, &app, fetched, options, attempt).await
-    }
-
-    fn is_busy(&self, app: &AppKey) -> bool {
-        let state = self.state();
-        apps_named(&state, app).iter().any(|app| app.deployment.is_some() || app.removing)
     }
 
     fn is_project(&self) -> bool {
@@ -428,7 +423,7 @@ impl Follower {
 }
 
 /// The app of a connection or, if there is none, the apps of the project with that name.
-fn apps_named<'a>(state: &'a ClusterState, key: &AppKey) -> Vec<&'a nodectl_model::app::App> {
+pub(super) fn apps_named<'a>(state: &'a ClusterState, key: &AppKey) -> Vec<&'a nodectl_model::app::App> {
     let all = || state.apps_of(&key.tenant).map(Arc::as_ref);
     match all().find(|app| app.key == *key) {
         Some(app) => vec![app],

@@ -27,6 +27,8 @@ def forge(browser):
     assert browser.value("url") == url
 
     browser.submit(token=token)
+    browser.sees("Creates the app wiki", within="dialog")
+    browser.submit()
     shell("await one nodectl exec wiki -- cat /version")
     services.push(token, "two")
     shell("await two nodectl exec wiki -- cat /version")

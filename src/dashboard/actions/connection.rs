@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use nodectl_proto::{rpc, v1};
 
 pub(super) const ACTIONS: &[Action] = &[
-    Action::new("repo-connect", AppDeployer, connect).without_dry_run(),
+    Action::new("repo-connect", AppDeployer, connect).planned_on_request(),
     Action::new("repo-disconnect", AppDeployer, disconnect).destructive(),
 ];
 
@@ -16,7 +16,6 @@ fn connect(form: &mut Form) -> Declared {
     let source =
         context.app(context.field("app")).and_then(|status| status.source.clone()).unwrap_or_default();
     form.name("Connect", "a repository", "git repo add");
-    form.note("The branch is deployed now, and again after each push.");
 
     let field = form.input("url", "Repository URL, https or SSH").hint("https://example.com/shop.git");
     let url = field.initial(&source.url).required().argument();

@@ -99,6 +99,8 @@ enum Planning {
     Required,
     /// The action works even if no plan could be shown.
     Urgent,
+    /// The first press of the button makes the plan, which must not send a token to a URL that is half typed.
+    OnRequest,
     /// The server has no dry run of its method.
     Absent,
 }
@@ -151,6 +153,10 @@ impl Action {
 
     const fn urgent(self) -> Self {
         Self { planning: Planning::Urgent, ..self }
+    }
+
+    const fn planned_on_request(self) -> Self {
+        Self { planning: Planning::OnRequest, ..self }
     }
 
     const fn without_dry_run(self) -> Self {

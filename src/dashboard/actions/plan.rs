@@ -47,6 +47,10 @@ async fn make(action: &Action, form: &mut Form) -> Result<(Markup, String), Stat
     form.check_fields()?;
 
     let work = work?;
+    if action.planning == Planning::OnRequest && context.is_checked("automatic") {
+        let hint = html! { p class="dim" { "The button first shows the plan." } };
+        return Ok((hint, NO_PLAN.to_owned()));
+    }
     match (form.own_plan.take(), work) {
         (Some(plan), _) => Ok(plan),
         (None, Work::Call(Call { method, request, .. }) | Work::Stream { method, request, .. })

@@ -60,7 +60,7 @@ export class Plan {
   async confirm(body) {
     if (!this.region || (this.isUrgent && !this.#isCurrent)) return true;
     if (!this.#isCurrent || this.#fingerprint === NO_PLAN) {
-      await this.refresh();
+      await this.refresh({ isAutomatic: false });
       // Without a plan, the request only gets the reason for its refusal.
       if (!this.#isCurrent || !["", NO_PLAN].includes(this.#fingerprint)) return false;
     }
@@ -69,17 +69,22 @@ export class Plan {
     return true;
   }
 
-  refresh() {
+  refresh({ isAutomatic = true } = {}) {
     clearTimeout(this.#timer);
     const number = (this.#requests += 1);
-    this.#pending = this.#pending.then(() => (number === this.#requests ? this.#load(number) : undefined));
+    this.#pending = this.#pending.then(() => (number === this.#requests ? this.#load(number, isAutomatic) : undefined));
     return this.#pending;
   }
 
-  /** @param {number} number */
-  async #load(number) {
+  /**
+   * @param {number} number
+   * @param {boolean} isAutomatic
+   */
+  async #load(number, isAutomatic) {
     const url = String(this.form.getAttribute("action")).replace(/\/do\/(?=[\w-]+$)/, "/do/try/");
-    const response = fetch(url, { method: "POST", body: fieldsOf(this.form) });
+    const body = fieldsOf(this.form);
+    if (isAutomatic) body.set("automatic", "on");
+    const response = fetch(url, { method: "POST", body });
     const reply = await response.then((it) => it.json()).catch(() => ({ error: "the server did not answer" }));
     if (number !== this.#requests) return;
 

@@ -194,7 +194,10 @@ impl Day<'_> {
     fn connects_a_repository(&self, url: &str) {
         self.open("apps/shop?tab=builds");
         let fields = [("url", url), ("directory", "api"), ("token", TOKEN), ("allow_http", "on")];
-        self.act("repo-connect", &fields, "Connected shop");
+        self.act("repo-connect", &fields, "Check the plan above");
+        self.browser.sees("Deploys commit");
+        self.submit("dialog form", &[]);
+        self.browser.sees("Connected shop");
         self.browser.until("return $('#connection-shop .badge').textContent === 'deployed'");
         assert_eq!(self.cli(&["exec", "shop", "--", "cat", "/www/index.html"]), "two\n");
     }

@@ -7,6 +7,7 @@
 
 pub(crate) mod confirmation;
 mod copy;
+mod earlier;
 mod effects;
 pub(crate) mod forecast;
 pub(crate) mod stored_work;
@@ -17,6 +18,7 @@ use crate::auth::{self, Call, table};
 use crate::{Api, Fault, Store, middleware, registration};
 use bytes::Bytes;
 use copy::StoreCopy;
+use earlier::Earlier;
 use nodectl_proto::raw::{RawClient, TENANT_KEY};
 use nodectl_proto::{rpc, v1};
 use prost::Message;
@@ -53,6 +55,7 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::database_archives::DELETE.name,
     rpc::database_archives::RESTORE.name,
     rpc::databases::ATTACH.name,
+    rpc::databases::CREATE.name,
     rpc::databases::DETACH.name,
     rpc::databases::END_SESSION.name,
     rpc::databases::REMOVE.name,
@@ -113,10 +116,11 @@ impl v1::dry_runs_server::DryRuns for Api {
     async fn show(&self, request: Request<v1::DryRunRequest>) -> Result<Response<v1::DryRun>, Status> {
         let (metadata, extensions, request) = request.into_parts();
         let call = Arc::new(authorize(&request.method, metadata.contains_key(TENANT_KEY))?);
+        let earlier = Earlier::read(&metadata)?;
 
         let dry_run = match CLI_METHODS.contains(&request.method.as_str()) {
             true => auth::scope(call, Some(self.store.clone()), Box::pin(self.try_with_cli(request))).await,
-            false => Box::pin(self.try_on_copy(call, request, extensions)).await,
+            false => Box::pin(self.try_on_copy(call, request, earlier, extensions)).await,
         };
         dry_run.map(Response::new)
     }
@@ -148,14 +152,21 @@ impl Api {
         &self,
         call: Arc<Call>,
         request: v1::DryRunRequest,
+        earlier: Earlier,
         extensions: http::Extensions,
     ) -> Result<v1::DryRun, Status> {
         auth::scope(call.clone(), Some(self.store.clone()), self.await_leader(&request)).await?;
-        let view = self.view(false).await?;
+        let mut view = self.view(false).await?;
+        view.state = earlier.start(view.state).await?;
         let before = view.state.clone();
         let copy = Arc::new(StoreCopy::new(self.store.clone(), view));
         let api = Api { store: copy.clone(), is_dry_run: true, ..self.clone() };
         let client = client_of(registration::server_services(&api, api.host.clone()), extensions);
+        for (call, step) in earlier.calls {
+            let handler = Box::pin(call_once(&client, &step.method, step.request));
+            auth::scope(call, Some(self.store.clone()), handler).await?;
+        }
+
         let handler = Box::pin(call_once(&client, &request.method, request.request));
         let (reply, forecast) = forecast::collect(auth::scope(call, Some(self.store.clone()), handler)).await;
         let reply = reply?;
@@ -196,7 +207,7 @@ impl Api {
         } else if request.method == rpc::git_deploys::DEPLOY.name {
             Box::pin(gate.try_fetch(&decode(&request)?)).await
         } else {
-            Box::pin(gate.try_redeploy(&decode(&request)?)).await
+            Box::pin(gate.try_connection(&decode(&request)?)).await
         };
         Ok(dry_run?)
     }

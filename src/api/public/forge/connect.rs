@@ -29,35 +29,71 @@ use russh::keys::{PrivateKey, PublicKey};
 const CONNECTIONS_PER_TENANT_MAX: usize = 100;
 const POLL_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1000..=86_400_000;
 
+/// The connection that a request asks for, once the repository has accepted it.
+pub(crate) struct Planned {
+    pub access: Access,
+    /// The connection that it replaces.
+    pub previous: Option<Access>,
+    /// The request only has the branch deployed again.
+    pub is_redeploy: bool,
+    pub reply: v1::ConnectRepositoryReply,
+}
+
 impl Api {
     pub(super) async fn connect_repository(
         &self,
         request: v1::ConnectRepositoryRequest,
     ) -> Result<v1::ConnectRepositoryReply, Fault> {
-        let app = authorized_app(&request.tenant, &request.app)?;
         let state = self.view(false).await?.state;
+        let Planned { access, previous, is_redeploy, mut reply } =
+            Box::pin(self.plan_connection(&state, request)).await?;
+        self.store_connection(&state, &access).await?;
+
+        let webhook_of = |it: &Access| (it.connection.url.clone(), it.connection.webhook_url.clone());
+        if let Some(previous) =
+            previous.as_ref().filter(|previous| webhook_of(previous) != webhook_of(&access))
+        {
+            reply.notes.extend(unregister_webhook(&state, previous).await);
+        }
+        if !is_redeploy {
+            register_webhook(&state, &access, &mut reply).await;
+            reply
+                .notes
+                .extend(nodectl_forge::grants::manual_preview_notes(&self.store.view().state, &access.app));
+        }
+
+        reply.repository = Some(view(&self.store.view().state, &access.app, &access.connection));
+        Ok(reply)
+    }
+
+    /// Only reads, from the cluster and from the forge.
+    pub(crate) async fn plan_connection(
+        &self,
+        state: &ClusterState,
+        request: v1::ConnectRepositoryRequest,
+    ) -> Result<Planned, Fault> {
+        let app = authorized_app(&request.tenant, &request.app)?;
         state.check_outside_effect("use forges")?;
-        check_connectable(&state, &app)?;
-        let leave_volumes_commit = options::leave_volumes_commit(&state, &request)?;
+        check_connectable(state, &app)?;
+        let leave_volumes_commit = options::leave_volumes_commit(state, &request)?;
 
         // Credentials that cannot be read must not take the options with them.
-        let mut previous = self.forge().access(&state, &app).ok().or_else(|| {
+        let mut previous = self.forge().access(state, &app).ok().or_else(|| {
             let credentials = Credentials {
                 token: String::new(),
                 deploy_key: String::new(),
                 webhook_secret: String::new(),
             };
-            Some(Access { app: app.clone(), connection: Connection::of(&state, &app)?, credentials })
+            Some(Access { app: app.clone(), connection: Connection::of(state, &app)?, credentials })
         });
-        if let Some(access) =
-            previous.as_mut().filter(|it| it.connection.is_active(&state, &app, self.store.now()))
-            && options::changes_nothing(&request)
+        if options::changes_nothing(&request)
+            && let Some(mut access) =
+                previous.take_if(|it| it.connection.is_active(state, &app, self.store.now()))
         {
             access.connection.leave_volumes_commit = leave_volumes_commit;
             // A repeated deploy keeps the connection with the member who made it.
-            self.store_connection(&state, access).await?;
-            let repository = Some(view(&self.store.view().state, &app, &access.connection));
-            return Ok(v1::ConnectRepositoryReply { repository, ..Default::default() });
+            let reply = v1::ConnectRepositoryReply::default();
+            return Ok(Planned { access, previous: None, is_redeploy: true, reply });
         }
 
         // A script that still has the URL from before a rename keeps its credentials.
@@ -72,42 +108,13 @@ impl Api {
         let (mut access, remote) = read_request(&app, &request, previous.as_ref())?;
         access.connection.leave_volumes_commit = leave_volumes_commit;
         let mut reply = v1::ConnectRepositoryReply { notes, ..Default::default() };
-        try_repository(&state, &mut access, &request, &mut reply).await?;
-        find_api(&state, &mut access, &remote, &request, &mut reply.notes).await?;
-        Box::pin(ci::check_support(&state, &access, &mut reply.notes)).await?;
-        access.connection.previews = preview_options(&state, &access, &request, &mut reply.notes)?;
-        access.connection.webhook_url = webhook_url(&state, &app, &request, &mut reply.notes)?;
+        try_repository(state, &mut access, &request, &mut reply).await?;
+        find_api(state, &mut access, &remote, &request, &mut reply.notes).await?;
+        Box::pin(ci::check_support(state, &access, &mut reply.notes)).await?;
+        access.connection.previews = preview_options(state, &access, &request, &mut reply.notes)?;
+        access.connection.webhook_url = webhook_url(state, &app, &request, &mut reply.notes)?;
 
-        self.store_connection(&state, &access).await?;
-
-        let webhook_of = |it: &Access| (it.connection.url.clone(), it.connection.webhook_url.clone());
-        if let Some(previous) =
-            previous.as_ref().filter(|previous| webhook_of(previous) != webhook_of(&access))
-        {
-            reply.notes.extend(unregister_webhook(&state, previous).await);
-        }
-        register_webhook(&state, &access, &mut reply).await;
-        reply.notes.extend(nodectl_forge::grants::manual_preview_notes(&self.store.view().state, &app));
-
-        reply.repository = Some(view(&self.store.view().state, &app, &access.connection));
-        Ok(reply)
-    }
-
-    /// The connection as a request leaves it that only deploys the branch again.
-    pub(crate) fn access_to_redeploy(
-        &self,
-        state: &ClusterState,
-        request: &v1::ConnectRepositoryRequest,
-    ) -> Result<Access, Fault> {
-        let app = authorized_app(&request.tenant, &request.app)?;
-        check_connectable(state, &app)?;
-        if !options::changes_nothing(request) {
-            return Err(Fault::Invalid("only a request that changes no option has a dry run".into()));
-        }
-
-        let mut access = self.forge().access(state, &app)?;
-        access.connection.leave_volumes_commit = options::leave_volumes_commit(state, request)?;
-        Ok(access)
+        Ok(Planned { access, previous, is_redeploy: false, reply })
     }
 
     /// The new version makes the leader deploy the branch. It must follow the one whose options it has kept.

@@ -8,6 +8,7 @@ mod platform;
 mod previews;
 pub(crate) mod webhook;
 
+pub(crate) use connect::Planned;
 pub(crate) use disconnection::Disconnection;
 pub(crate) use platform::{check_controls_previews, check_removable, confinement};
 

@@ -4,8 +4,12 @@
 use super::fetch::app_of;
 use super::gate::PushGate;
 use crate::git::{self, DeployOptions, Source};
+use crate::public::forge::Planned;
 use crate::{Fault, auth};
 use bytes::Bytes;
+use nodectl_forge::access::Access;
+use nodectl_forge::records::Connection;
+use nodectl_model::ClusterState;
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
 use prost::Message;
@@ -21,22 +25,49 @@ impl PushGate {
         self.try_commit(app, source, options).await
     }
 
-    /// For a request that only has the leader deploy a connected branch again.
-    pub(crate) async fn try_redeploy(
+    /// The connection, and the deploy of its branch that the leader then makes.
+    pub(crate) async fn try_connection(
         &self,
         request: &v1::ConnectRepositoryRequest,
     ) -> Result<v1::DryRun, Fault> {
         let state = self.api.view(false).await?.state;
-        let access = self.api.access_to_redeploy(&state, request)?;
-        let branch = &access.connection.branch;
-        let head = access.source(&state, "")?.head_of(branch).await?;
-        let commit = head.ok_or_else(|| Fault::NotFound(format!("the repository has no branch {branch}")))?;
+        let planned = Box::pin(self.api.plan_connection(&state, request.clone())).await?;
+        let mut effects = describe_connection(&state, &planned);
 
-        let source = access.source(&state, &commit)?;
-        let mut dry_run = self.try_commit(access.app.clone(), source, access.deploy_options(&commit)).await?;
-        if access.connection.waits_for_ci {
-            dry_run.effects.insert(0, "Waits for the commit's checks.".to_owned());
+        let Planned { access, is_redeploy, reply, .. } = planned;
+        let mut dry_run = v1::DryRun::default();
+        if !reply.needs_deploy_key {
+            let branch = &access.connection.branch;
+            let head = access.source(&state, "")?.head_of(branch).await?;
+            let is_busy = access.is_busy(&state);
+            match head {
+                None if is_redeploy => {
+                    return Err(Fault::NotFound(format!("the repository has no branch {branch}")));
+                }
+                None => effects.push(format!("Nothing is deployed until {branch} has a commit.")),
+                Some(commit) => {
+                    let mut options = access.deploy_options(&commit);
+                    options.arguments.extend(is_busy.then(|| "--after-rollouts".to_owned()));
+                    let source = access.source(&state, &commit)?;
+                    match Box::pin(self.try_commit(access.app.clone(), source, options)).await {
+                        Ok(of_commit) => dry_run = of_commit,
+                        Err(fault) if is_redeploy && !is_busy => return Err(fault),
+                        // The call still connects, and the obstacle may end with the rollout.
+                        Err(fault) => {
+                            effects.push(format!("Tries to deploy commit {commit:.12}."));
+                            dry_run
+                                .effects
+                                .push(format!("warning: that deploy is not possible now: {fault}"));
+                        }
+                    }
+                }
+            }
         }
+
+        let hashed = effects.concat() + &dry_run.fingerprint;
+        dry_run.fingerprint = blake3::hash(hashed.as_bytes()).to_hex().to_string();
+        dry_run.effects.splice(0..0, effects);
+        dry_run.reply = reply.encode_to_vec().into();
         Ok(dry_run)
     }
 
@@ -65,6 +96,38 @@ impl PushGate {
         let lines = tokio::fs::read_to_string(file.path()).await.map_err(internal)?;
         merge(&lines).ok_or_else(|| Fault::Internal("the deploy wrote no dry run".into()))
     }
+}
+
+fn describe_connection(state: &ClusterState, planned: &Planned) -> Vec<String> {
+    let Planned { access, previous, is_redeploy, reply } = planned;
+    let Access { app, connection, .. } = access;
+    let Connection { url, branch, .. } = connection;
+    let mut effects = Vec::new();
+    if let Some(old) =
+        previous.as_ref().map(|it| &it.connection).filter(|old| (&old.url, &old.branch) != (url, branch))
+    {
+        effects.push(format!("Commits to {} of {} are no longer deployed to {app}.", old.branch, old.url));
+    }
+    if !is_redeploy {
+        effects.push(format!("Each commit to {branch} of {url} is deployed to {app}."));
+        effects.extend(connection.previews.as_ref().map(|_| "Each pull request gets a preview.".to_owned()));
+    }
+    if previous.as_ref().is_some_and(|old| old.connection.previews.is_some()) && connection.previews.is_none()
+    {
+        effects.push("Pull requests no longer get previews.".to_owned());
+    }
+    if !reply.host_key.is_empty() {
+        effects.push(format!("The server's host key {} is trusted.", reply.host_key));
+    }
+
+    let waits = [
+        (reply.needs_deploy_key, "until you have added a deploy key to the repository"),
+        (connection.waits_for_ci, "for the commit's checks"),
+        (access.is_busy(state), "for the rollout in progress. This plan assumes that it succeeds"),
+    ];
+    effects
+        .extend(waits.iter().filter(|(applies, _)| *applies).map(|(_, reason)| format!("Waits {reason}.")));
+    effects
 }
 
 async fn read_error(mut chunks: mpsc::Receiver<Bytes>) -> Option<String> {

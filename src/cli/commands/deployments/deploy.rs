@@ -6,8 +6,8 @@ use super::deploy_plan;
 use super::deploy_request::request_with_report;
 use super::deploy_source::{Cloned, check_out};
 use super::deploy_watch::{self, Rollout};
-use super::platforms;
 use super::unused::Report;
+use super::{dry_run, platforms};
 use crate::client::{Client, request_within};
 use crate::commands::projects::step::rollout_of;
 use crate::commands::projects::{self, ComposeOptions};
@@ -124,6 +124,12 @@ pub struct DeployArguments {
     // A server passes it to plan the deploy of a commit; see `dry_run.rs`.
     #[arg(long, hide = true)]
     pub dry_run_to: Option<PathBuf>,
+    // With `--dry-run-to`: the deploy will wait for the rollouts in progress.
+    #[arg(long, hide = true)]
+    pub after_rollouts: bool,
+    /// With `dry_run_to`: the steps that would have preceded the deploy's request.
+    #[arg(skip)]
+    pub earlier: Vec<v1::DryRunRequest>,
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,
@@ -184,6 +190,9 @@ pub async fn run(
     if args.dry_run_to.is_some() {
         args.what.build.is_plan = true;
         args.what.build.skips_build = true;
+        if args.after_rollouts {
+            args.earlier.push(dry_run::step(rpc::waits::FOR_DEPLOYMENT, &Default::default()));
+        }
     }
     if let Some(message) = args.template.request(&args.what, &args.compose)? {
         args.check_project_flags()?;
@@ -243,6 +252,12 @@ async fn deploy_app(
     notes.extend(unused.notes().filter(|_| out.is_json()));
     let message = DeployRequest { force: args.force, ..message };
 
+    // `Apps/Plan` knows only the present state. The dry run makes the same checks.
+    if !args.earlier.is_empty() {
+        let message = DeployRequest { leave_volumes: args.yes, ..message };
+        return dry_run::write(args, &client, rpc::apps::DEPLOY, &message, notes).await;
+    }
+
     // Planning rejects an invalid request before anything changes.
     let plan = deploy_plan::fetch(&client, out, message.clone()).await?;
     deploy_plan::check_tag(&plan.tag_refusal)?;
@@ -259,7 +274,7 @@ async fn deploy_app(
     }
     args.confirm(out, &plan)?;
     if args.dry_run_to.is_some() {
-        return super::dry_run::write(args, &client, rpc::apps::DEPLOY, &message, notes).await;
+        return dry_run::write(args, &client, rpc::apps::DEPLOY, &message, notes).await;
     }
 
     let reply = client

@@ -8,6 +8,7 @@ use crate::commands::apps::job;
 use crate::commands::databases::wait;
 use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, DeployArguments, SourceArguments};
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
+use crate::commands::deployments::dry_run;
 use crate::commands::projects::{manage, secrets};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
@@ -17,8 +18,8 @@ use nodectl_model::app::config::Origin;
 use nodectl_project::compose::Secret;
 use nodectl_project::platforms::{App, Conversion, Database};
 use nodectl_project::source::confine;
-use nodectl_proto::v1;
 use nodectl_proto::v1::databases_client::DatabasesClient;
+use nodectl_proto::{rpc, v1};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -122,16 +123,23 @@ impl Source {
         leaves_on_interrupt: bool,
     ) -> anyhow::Result<ExitCode> {
         let apps = &self.conversion.deployment.apps;
-        let missing = self.missing_databases(&client).await?;
+        let mut missing = self.missing_databases(&client).await?;
         self.check_required(&args, &client).await?;
-        if args.dry_run_to.is_some() {
-            self.check_plannable(&client).await?;
-        }
+        let is_dry_run = args.dry_run_to.is_some();
         for name in self.missing_secrets(&client).await? {
             let encoding = if self.conversion.deployment.generates_base64 { BASE64 } else { HEXLOWER };
             let value = encoding.encode(&nodectl_base::clock::random_bytes::<32>()).into_bytes();
+            if is_dry_run {
+                let message = v1::SetSecretRequest { name, value, ..Default::default() };
+                args.earlier.push(dry_run::step(rpc::secrets::SET, &message));
+                continue;
+            }
             secrets::set(&Secret { name: name.clone(), value }, false, &client).await?;
             out.note(format!("generated the secret {name}"));
+        }
+        if is_dry_run {
+            let requests = missing.drain(..).map(request_to_create);
+            args.earlier.extend(requests.map(|message| dry_run::step(rpc::databases::CREATE, &message)));
         }
         for database in &self.conversion.deployment.databases {
             if missing.iter().any(|it| it.name == database.name) {
@@ -167,8 +175,7 @@ impl Source {
             let status = statuses.iter().find(|status| manage::app_of(status) == app.name);
             let has_served =
                 status.and_then(|status| status.app.as_ref()).is_some_and(|it| it.serving.is_some());
-            let Some(name) = app.setup_job.as_ref().filter(|_| !has_served && args.dry_run_to.is_none())
-            else {
+            let Some(name) = app.setup_job.as_ref().filter(|_| !has_served && !is_dry_run) else {
                 continue;
             };
             let command = format!("nodectl job run {}/{name}", app.name);
@@ -285,15 +292,19 @@ async fn variables_of(
     Ok(own.chain(environment(&what.env)?.into_keys()).collect())
 }
 
-async fn create(database: &Database, client: &Client, out: &Out) -> anyhow::Result<()> {
-    out.note(format!("creating the database {}", database.name));
-    let message = v1::CreateDatabaseRequest {
+fn request_to_create(database: &Database) -> v1::CreateDatabaseRequest {
+    v1::CreateDatabaseRequest {
         name: database.name.clone(),
         engine: database.engine.to_string(),
         image: database.image.clone().unwrap_or_default(),
         memory_bytes: database.memory_bytes,
         ..Default::default()
-    };
+    }
+}
+
+async fn create(database: &Database, client: &Client, out: &Out) -> anyhow::Result<()> {
+    out.note(format!("creating the database {}", database.name));
+    let message = request_to_create(database);
     let reply =
         DatabasesClient::new(client.channel().await?).create(request_within(message, DEPLOY_WITHIN)).await;
     reply.map_err(from_status)?.into_inner().notes.iter().for_each(|note| out.note(plain(note)));
