@@ -22,6 +22,8 @@ use tonic::{Code, Status};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// A busy server may need this long for the first list of apps.
+const FIRST_DATA_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bounds the work that a burst of changes causes on the server.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// A feed outlives its last tab, so that moving between pages does not restart it.
@@ -193,6 +195,11 @@ impl Feed {
             it.denial.is_some() || it.disconnected.is_some() || (it.has_data() && is_complete)
         };
         let _ = tokio::time::timeout_at(self.started_at + POLL_INTERVAL, changes.wait_for(is_loaded)).await;
+
+        // The rest may follow in an update, but no page or dialog can do without the apps and the viewer's rights.
+        let is_usable = |it: &Snapshot| it.denial.is_some() || it.disconnected.is_some() || it.has_data();
+        let _ =
+            tokio::time::timeout_at(self.started_at + FIRST_DATA_TIMEOUT, changes.wait_for(is_usable)).await;
         self.snapshot.borrow().clone()
     }
 

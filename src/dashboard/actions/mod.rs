@@ -164,6 +164,10 @@ impl Action {
     }
 
     async fn declare(&self, form: &mut Form) -> Declared {
+        // An app would seem not to exist, and so be replaced without a question.
+        if !form.context().snapshot.has_data() && self.planning != Planning::Urgent {
+            return Err(Status::unavailable("the cluster has not answered yet: try again"));
+        }
         match self.declaration {
             Declaration::Plain(declare) => declare(form),
             Declaration::Reading(declare) => declare(form).await,
