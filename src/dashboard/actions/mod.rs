@@ -9,31 +9,14 @@
 //! Replies are JSON: `html` is a dialog to show, `message` and `location` report success, and
 //! `error` a failure. A success with warnings also has `html`, which the page shows instead.
 
-mod access;
-mod alerts;
 mod apps;
-mod backup_store;
-mod builds;
-mod connection;
-mod controls;
-mod databases;
-mod dependencies;
-mod deploy;
-mod edits;
+mod cluster;
+mod deploys;
 mod field;
 mod form;
-mod jobs;
-mod operations;
 mod outcome;
 mod plan;
-mod project;
-mod projects;
-mod redeploy;
-mod repository;
-mod stacks;
-mod tenants;
-mod variables;
-mod volumes;
+mod storage;
 
 pub(super) use outcome::Outcome;
 
@@ -52,28 +35,6 @@ use outcome::{refuse, respond};
 use prost::Message;
 use tonic::Status;
 use tonic::body::Body;
-
-const TABLES: [&[Action]; 19] = [
-    access::ACTIONS,
-    alerts::ACTIONS,
-    apps::ACTIONS,
-    backup_store::ACTIONS,
-    builds::ACTIONS,
-    connection::ACTIONS,
-    controls::ACTIONS,
-    databases::ACTIONS,
-    dependencies::ACTIONS,
-    deploy::ACTIONS,
-    edits::ACTIONS,
-    jobs::ACTIONS,
-    operations::ACTIONS,
-    project::ACTIONS,
-    redeploy::ACTIONS,
-    stacks::ACTIONS,
-    tenants::ACTIONS,
-    variables::ACTIONS,
-    volumes::ACTIONS,
-];
 
 #[derive(Clone, Copy)]
 struct Action {
@@ -175,9 +136,13 @@ impl Action {
     }
 }
 
+fn all() -> impl Iterator<Item = &'static Action> {
+    [apps::TABLES, cluster::TABLES, deploys::TABLES, storage::TABLES].into_iter().flatten().copied().flatten()
+}
+
 /// The name of every action, as in `/ui/do/NAME`.
 pub fn names() -> Vec<&'static str> {
-    TABLES.into_iter().flatten().map(|action| action.name).collect()
+    all().map(|action| action.name).collect()
 }
 
 /// Only the server knows whether a grant covers a database, so the buttons of one are offered to every deployer.
@@ -189,7 +154,7 @@ pub(super) fn is_offered(name: &str, parameters: &[(&str, &str)], context: &Cont
 }
 
 fn find(name: &str) -> Result<&'static Action, Status> {
-    let found = TABLES.into_iter().flatten().find(|action| action.name == name);
+    let found = all().find(|action| action.name == name);
     found.ok_or_else(|| Status::not_found("there is no such action"))
 }
 

@@ -1,4 +1,4 @@
-//! The forms that create an app. They lead to its plan, in `actions/deploy.rs`.
+//! The forms that create an app. They lead to its plan, in `actions/deploys/deploy.rs`.
 
 use super::source::{builds, git_push};
 use super::{Context, Page, projects, tasks};

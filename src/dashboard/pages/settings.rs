@@ -1,4 +1,4 @@
-//! An app's processes with their main settings, its databases, and its removal. `actions/edits.rs` changes them.
+//! An app's processes with their main settings, its databases, and its removal. `actions/apps` changes them.
 
 use super::Context;
 use super::storage::databases;

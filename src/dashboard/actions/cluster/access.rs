@@ -1,6 +1,6 @@
 //! Invitations, roles, tokens and SSH keys.
 
-use super::{Action, Declared, Form, Outcome, announce, call, optional_number, words};
+use crate::actions::{Action, Declared, Form, Outcome, announce, call, optional_number, words};
 use crate::identity::Right::{AppDeployer, Owner};
 use crate::identity::role_name;
 use crate::widgets::{self, quote};

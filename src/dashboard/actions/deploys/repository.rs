@@ -1,6 +1,7 @@
 //! Has a server fetch, build and deploy a repository.
 
-use super::{Outcome, builds, optional_number, plan, projects, respond, variables};
+use super::{builds, projects};
+use crate::actions::{Outcome, apps::variables, optional_number, plan, respond};
 use crate::builds::Build;
 use crate::client::{Replies, encode};
 use crate::pages::Context;

@@ -1,6 +1,7 @@
 //! Deploys an app again from the source that it remembers.
 
-use super::{Action, Declared, Form, Work, announce, call, deploy, edits, repository};
+use super::{deploy, repository};
+use crate::actions::{Action, Declared, Form, Work, announce, apps::edits, call};
 use crate::client::encode;
 use crate::identity::Right::AppDeployer;
 use crate::pages::Context;

@@ -1,6 +1,6 @@
 //! Sets and unsets an app's variables, and secrets.
 
-use super::{Action, Declared, Form, Outcome, call};
+use crate::actions::{Action, Declared, Form, Outcome, call};
 use crate::identity::Right::{AppDeployer, Deployer};
 use nodectl_model::syntax::text::without_mark;
 use nodectl_proto::{rpc, v1};
@@ -119,7 +119,7 @@ fn key(app: &str) -> Option<v1::ConfigKey> {
 }
 
 /// Reads a .env file, or the object that `heroku config --json` prints.
-pub(super) fn parse(text: &str) -> Result<BTreeMap<String, String>, Status> {
+pub(in crate::actions) fn parse(text: &str) -> Result<BTreeMap<String, String>, Status> {
     let text = without_mark(text).replace("\r\n", "\n");
     let parsed = if text.trim_start().starts_with('{') {
         // The error's own text may quote a value.

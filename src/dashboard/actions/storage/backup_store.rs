@@ -1,6 +1,6 @@
 //! Sets the store that the cluster backs up to.
 
-use super::{Action, Declared, Form, Outcome, call};
+use crate::actions::{Action, Declared, Form, Outcome, call};
 use crate::identity::Right::Administrator;
 use crate::sign_in::copyable;
 use maud::html;

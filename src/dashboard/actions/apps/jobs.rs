@@ -1,6 +1,6 @@
 //! Runs and pauses a job, stops, retries or skips a part of a run, and cancels a task.
 
-use super::{Action, Declared, Form, announce, number};
+use crate::actions::{Action, Declared, Form, announce, number};
 use crate::identity::Right::AppDeployer;
 use nodectl_proto::{rpc, v1};
 use tonic::Status;

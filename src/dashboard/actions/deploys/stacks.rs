@@ -1,6 +1,6 @@
 //! Creates, builds and removes stacks, and rebuilds the apps on outdated ones.
 
-use super::{Action, Declared, Form, Outcome, Work, announce, respond};
+use crate::actions::{Action, Declared, Form, Outcome, Work, announce, respond};
 use crate::identity::Right::{AppDeployer, Owner};
 use crate::pages::Context;
 use crate::widgets::{self, plural};

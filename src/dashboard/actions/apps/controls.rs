@@ -1,6 +1,6 @@
 //! Maintenance mode and blocked clients.
 
-use super::{Action, Declared, Form, Outcome, Work, call, optional_number, words};
+use crate::actions::{Action, Declared, Form, Outcome, Work, call, optional_number, words};
 use crate::identity::Right::AppDeployer;
 use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1;

@@ -1,6 +1,6 @@
 //! The maintenance of nodes, and the control of stored operations.
 
-use super::{Action, Declared, Form, Outcome, Work, announce, call, operate};
+use crate::actions::{Action, Declared, Form, Outcome, Work, announce, call, operate};
 use crate::identity::Right::{Administrator, Deployer};
 use nodectl_proto::{rpc, v1};
 

@@ -1,6 +1,7 @@
 //! The actions on a project's page: values, passwords, updates, backups, restores and its removal.
 
-use super::{Action, Declared, Form, Outcome, Work, call, projects, variables};
+use super::variables;
+use crate::actions::{Action, Declared, Form, Outcome, Work, call, deploys::projects};
 use crate::client::encode;
 use crate::identity::Right::Deployer;
 use crate::{pages, widgets};

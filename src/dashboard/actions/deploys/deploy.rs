@@ -1,7 +1,8 @@
 //! Plans and deploys an image, a repository or a manifest. The forms are in `pages/new_app.rs`.
 
-use super::{
-    Action, Declared, Form, Outcome, Work, optional_number, plan, projects, repository, respond, variables,
+use super::{projects, repository};
+use crate::actions::{
+    Action, Declared, Form, Outcome, Work, apps::variables, optional_number, plan, respond,
 };
 use crate::client::encode;
 use crate::identity::Right::AppDeployer;
@@ -71,7 +72,7 @@ async fn plan_dialog(context: &Context) -> Result<(String, Outcome), Status> {
     let mut form = Form::opening(&next);
     form.show(describe(&plan));
     deploy(&mut form)?;
-    Ok((plan.app, Outcome::Dialog(form.render(super::find("deploy")?))))
+    Ok((plan.app, Outcome::Dialog(form.render(crate::actions::find("deploy")?))))
 }
 
 /// The request for the form's source. For a plan, no build runs that could change the app's data.

@@ -1,6 +1,7 @@
 //! Creates and removes tenants, and sets their quotas and the policy for self-service.
 
-use super::{Action, Declared, Form, Outcome, access, announce, call, number, words};
+use super::access;
+use crate::actions::{Action, Declared, Form, Outcome, announce, call, number, words};
 use crate::identity::Right::{Administrator, Viewer};
 use crate::identity::role_name;
 use crate::pages::Context;

@@ -1,6 +1,6 @@
 //! Backups, restores and drills, and the deletion and return of a volume.
 
-use super::{Action, Declared, Form, Outcome, call, change, optional_number};
+use crate::actions::{Action, Declared, Form, Outcome, call, change, optional_number};
 use crate::identity::Right::AppDeployer;
 use crate::widgets::plural;
 use nodectl_proto::{rpc, v1};

@@ -1,6 +1,7 @@
 //! Connects an app to a repository, whose new commits the cluster then deploys.
 
-use super::{Action, Declared, Form, Outcome, announce, call, repository};
+use super::repository;
+use crate::actions::{Action, Declared, Form, Outcome, announce, call};
 use crate::identity::Right::AppDeployer;
 use crate::sign_in::copyable;
 use maud::{Markup, html};

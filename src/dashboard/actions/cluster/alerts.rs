@@ -1,6 +1,6 @@
 //! Silences, alert receivers, and the destinations that tenants' receivers may have.
 
-use super::{Action, Declared, Form, Outcome, Work, announce, call, number};
+use crate::actions::{Action, Declared, Form, Outcome, Work, announce, call, number};
 use crate::identity::Right::{Administrator, AppDeployer, Owner};
 use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1;

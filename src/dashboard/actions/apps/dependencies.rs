@@ -1,6 +1,7 @@
 //! Requests for another tenant's app, the answers to them, and their values.
 
-use super::{Action, Declared, Form, Outcome, call, variables};
+use super::variables;
+use crate::actions::{Action, Declared, Form, Outcome, call};
 use crate::identity::Right::{AppDeployer, Owner};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;

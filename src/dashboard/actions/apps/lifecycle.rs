@@ -1,6 +1,6 @@
 //! Starts, stops, scales, rolls back and removes an app, and steers its rollout.
 
-use super::{Action, Declared, Form, Outcome, Work, call, change, number, operate};
+use crate::actions::{Action, Declared, Form, Outcome, Work, call, change, number, operate};
 use crate::identity::Right::AppDeployer;
 use crate::{states, widgets};
 use nodectl_proto::rpc::{self, Method};

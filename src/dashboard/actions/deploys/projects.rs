@@ -1,6 +1,7 @@
 //! Deploys a template or a Compose file, after showing its images, ports and volumes, and its plan.
 
-use super::{Outcome, builds, plan, respond, variables, words};
+use super::builds;
+use crate::actions::{Outcome, apps::variables, plan, respond, words};
 use crate::builds::Build;
 use crate::client::{Replies, encode};
 use crate::pages::{Context, projects};
@@ -59,7 +60,7 @@ fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
 }
 
 /// Starts the deploy if its plan still holds, and follows it. `shown` are the warnings that the user has confirmed.
-pub(super) async fn start(
+pub(in crate::actions) async fn start(
     context: &Context,
     project: &str,
     request: v1::DeployProjectRequest,

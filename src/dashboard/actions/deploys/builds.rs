@@ -2,8 +2,8 @@
 //!
 //! The response has one JSON object a line: any number with `output`, then one as for other actions.
 
-use super::outcome::reply;
-use super::{Action, Declared, Form, Outcome, Work, respond};
+use crate::actions::outcome::reply;
+use crate::actions::{Action, Declared, Form, Outcome, Work, respond};
 use crate::builds::Build;
 use crate::identity::Right::AppDeployer;
 use crate::pages::Context;

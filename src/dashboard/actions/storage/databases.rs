@@ -1,6 +1,8 @@
 //! Creates, attaches, copies, upgrades and removes managed databases.
 
-use super::{Action, Declared, Form, Outcome, Work, announce, call, number, operate, optional_number};
+use crate::actions::{
+    Action, Declared, Form, Outcome, Work, announce, call, number, operate, optional_number,
+};
 use crate::identity::Right::{AppDeployer, Deployer};
 use crate::widgets::{self, local_time};
 use crate::{log_search, states};

@@ -1,6 +1,6 @@
 //! Changes to a running app's settings, domains and visibility, and its exported manifest.
 
-use super::{Action, Declared, Form, Outcome, Work, call, words};
+use crate::actions::{Action, Declared, Form, Outcome, Work, call, words};
 use crate::identity::Right::AppDeployer;
 use crate::widgets;
 use maud::html;
@@ -81,7 +81,7 @@ fn options(form: &mut Form) -> v1::EditOptions {
     v1::EditOptions { wait_ms: ROLLOUT_WAIT_MS, force: form.supersede(), ..Default::default() }
 }
 
-pub(super) fn outcome(reply: v1::EditReply) -> Outcome {
+pub(in crate::actions) fn outcome(reply: v1::EditReply) -> Outcome {
     let rollout = reply.rollout.filter(|_| reply.changed);
     Outcome::changed(reply.changed, String::new(), rollout.as_slice())
 }
