@@ -17,14 +17,16 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
         }
     } };
 
-    let request = v1::ListRoutesRequest { app: states::app_name(status).to_owned(), ..Default::default() };
-    let (rules, certificates) = match context.read(rpc::routing::LIST, request).await {
+    // Each of the two makes the server go through all routes of the cluster.
+    let app = states::app_name(status);
+    let request = v1::ListRoutesRequest { app: app.to_owned(), ..Default::default() };
+    let (routes, (domains, has_domains)) =
+        tokio::join!(context.read(rpc::routing::LIST, request), domains(context, app));
+    let (rules, certificates) = match routes {
         Ok(reply) => (rules(&reply.routes), certificates(context, &reply.routes).await),
         Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
     };
 
-    let app = states::app_name(status);
-    let (domains, has_domains) = domains(context, app).await;
     let (has_release, is_private) = (status.release.is_some(), states::is_private(status));
     let visibility = html! {
         @if is_private {
@@ -52,6 +54,10 @@ async fn domains(context: &Context, app: &str) -> (Markup, bool) {
         Err(error) => return (widgets::unavailable(&error), false),
     };
 
+    if domains.is_empty() {
+        return (html! { p class="empty" { "No domains of its own." } }, false);
+    }
+
     // DNS may be slow, so its answers follow when they are in.
     let request = v1::ListDomainsRequest { check_dns: true, ..request };
     let checked = context.sample(rpc::edits::LIST_DOMAINS, request).await.unwrap_or_default();
@@ -75,7 +81,7 @@ async fn domains(context: &Context, app: &str) -> (Markup, bool) {
     });
 
     let columns = ["Host", "DNS", "Certificate", "Process", "Note", ""];
-    (widgets::table(&columns, "No domains of its own.", &mut rows), !domains.is_empty())
+    (widgets::table(&columns, "", &mut rows), true)
 }
 
 fn maintenance(context: &Context, status: &v1::AppStatus) -> Markup {
