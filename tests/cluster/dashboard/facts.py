@@ -27,12 +27,25 @@ def is_working(operation: Any) -> bool:
     return operation["state"] in ("running", "undoing") and operation["step"] != "restart"
 
 
+def job_runs() -> list[Any]:
+    jobs = nodectl("job", "ls")["jobs"]
+    return [run for job in jobs for run in nodectl("job", "history", f"{job['app']}/{job['name']}")["runs"]]
+
+
+def are_runs_settled(runs: list[Any]) -> bool:
+    """The tasks of these tests never end by themselves. A run that is stopping has a message."""
+    active = [it for it in runs if it["finished_at"] is None]
+    working = [it for it in active if not it["message"] and any(task["state"] == "running" for task in it["tasks"])]
+    return not active or (len(working) == 1 and all(it in working or it["state"] == "queued" for it in active))
+
+
 def settled_apps() -> Any:
     deadline = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline:
         is_busy = any(is_working(it) for it in nodectl("operation", "ls")["operations"])
         is_busy = is_busy or bool(nodectl("backups", "show")["operations"])
         is_busy = is_busy or any(it["status"] != "deployed" for it in nodectl("git", "repo", "ls")["repositories"])
+        is_busy = is_busy or not are_runs_settled(job_runs())
         apps = nodectl("status")["apps"]
         if not is_busy and all(is_settled(app) for app in apps):
             return apps
@@ -77,6 +90,11 @@ def print_backups() -> None:
 def main() -> None:
     print_apps()
     print_backups()
+    for run in job_runs():
+        print(f"#{run['number']}", run["state"], len(run["tasks"]))
+    for task in nodectl("job", "task", "ls")["tasks"]:
+        if task["state"] == "running":
+            print(task["id"])
     for node in nodectl("node", "ls")["nodes"]:
         print(node["name"], node["cordoned"], node["draining"])
     for repository in nodectl("git", "repo", "ls")["repositories"]:

@@ -159,6 +159,45 @@ fn later_deploy_supersedes_a_failed_commit_and_releases_show_their_messages() {
 }
 
 #[test]
+fn a_redeploy_of_a_connected_repository_waits_for_the_rollout_in_progress() {
+    on_own_network(|| {
+        let node = Node::start();
+        let directory = tempfile::tempdir().unwrap();
+        let _forge = Forge::start(directory.path(), ADDRESS);
+        load(&node, "base:1", json!({}));
+        let curl = dashboard(&node);
+        let form = format!("url=http://{ADDRESS}/cgi-bin/git/shop&token={TOKEN}&allow_http=on&app=api");
+        // Without a manifest, the commit would take over the canary's settings.
+        let script = "echo 'process.web.port = 80' >api/nodectl.toml && git add . && \
+                      git -c user.name=Ada -c user.email=ada@git.test commit -qm manifest";
+        let mut commit = Command::new("sh");
+        commit.args(["-ec", script]).current_dir(directory.path().join("shop"));
+        assert!(commit.status().unwrap().success());
+        curl.post("/ui/do/repo-connect", &format!("{form}&directory=api")).expect(200, "Connected");
+        wait_for_text("deployed", || node.ok(&["git", "repo", "ls"]));
+
+        let canary = directory.path().join("canary.toml");
+        let process = "command = 'httpd -f -p 8080'\nport = 8080\nstop.signal = 'KILL'";
+        let manifest =
+            format!("app = 'api'\nimage = 'base:1'\ndeploy.strategy = 'canary'\n[process.web]\n{process}");
+        std::fs::write(&canary, manifest).unwrap();
+        node.ok(&["deploy", "-f", canary.to_str().unwrap(), "--yes", "--detach"]);
+
+        let plan =
+            curl.post("/ui/do/try/redeploy", "app=api").expect(200, "Waits for the rollout in progress");
+        let plan = plan.expect(200, "of api replaces v2").json();
+        assert!(!plan["plan"].as_str().unwrap().contains("cancelled"), "{plan}");
+        let confirmed = format!("app=api&plan={}", plan["fingerprint"].as_str().unwrap());
+        curl.post("/ui/do/redeploy", &confirmed).expect(200, "Deploying api");
+        wait_for_text("another rollout", || node.ok(&["git", "repo", "ls"]));
+
+        node.ok(&["rollout", "promote", "api"]);
+        wait_for_text("deployed", || node.ok(&["git", "repo", "ls"]));
+        assert_eq!(get("api.localhost", "/").unwrap().body_text(), "two\n");
+    });
+}
+
+#[test]
 fn cancelling_a_build_spares_another_deploy_of_the_app() {
     on_own_network(|| {
         let node = Node::start();

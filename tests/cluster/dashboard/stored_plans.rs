@@ -50,10 +50,21 @@ fn maintenance_of_a_node_changes_nothing_that_its_plan_has_not_named() {
 #[ignore = "long: just test-full"]
 fn a_deploy_of_a_repository_changes_nothing_that_its_plan_has_not_named() {
     on_own_network(|| {
+        let Some(postgres) = postgres_image::archive() else { return };
         let workspace = Workspace::start();
+        // The image of a deployment file's database has the official name.
+        workspace.ok(&format!("mkdir pg && tar -C pg -xf {}", postgres.display()));
+        workspace.ok(&format!("sed -i s/{}/postgres:18/ pg/manifest.json", postgres_image::TAG));
+        workspace.ok("(cd pg && tar -c *) | nodectl image load -");
         let _forge = Forge::start(workspace.directory.path(), "127.0.0.1:3000");
         follow(&table::read("repository_plans.txt").replace("$TOKEN", TOKEN), &workspace);
     });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn a_stop_of_a_job_or_task_changes_nothing_that_its_plan_has_not_named() {
+    on_own_network(|| follow(&table::read("job_plans.txt"), &Workspace::start()));
 }
 
 fn follow(table: &str, workspace: &Workspace) {
@@ -77,9 +88,10 @@ fn check_dialog(row: &str, session: &Curl, workspace: &Workspace) {
 
     let show = || session.post(&format!("/ui/do/try/{action}"), &form).expect(200, "fingerprint").json();
     compare(row, workspace, show, |fingerprint| {
-        session
-            .post(&format!("/ui/do/{action}"), &format!("{form}&plan={fingerprint}"))
-            .expect(200, "message");
+        let reply = session.post(&format!("/ui/do/{action}"), &format!("{form}&plan={fingerprint}"));
+        // A result is a message, or a dialog with the next steps.
+        let result = if action == "repo-connect" { "Connected" } else { "message" };
+        reply.expect(200, result);
     });
 }
 
@@ -113,7 +125,10 @@ fn compare(row: &str, workspace: &Workspace, show: impl Fn() -> serde_json::Valu
         Vec::from_iter(before.difference(&after).chain(added).cloned())
     };
 
+    let images = || workspace.ok("nodectl image ls | awk '{ print $1, $2 }'");
+    let images_before = images();
     let preview = show();
+    assert_eq!(images(), images_before, "the dry run of {row} moved an image's name");
     assert_eq!(changes(), [""; 0], "the dry run of {row} changed something");
     confirm(preview["fingerprint"].as_str().unwrap());
 
