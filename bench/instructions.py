@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Instructions and system calls for one proxied request, counted by callgrind.
+"""Instructions, allocations, timers and system calls for one proxied request, counted by callgrind, beside nginx.
 
 One worker serves 32 requests at a time, as in deployed.py, with the access log on. Each case runs twice, with
 different numbers of requests, and the difference leaves out startup and handshakes. A hop's figure is the sum of
@@ -32,8 +32,14 @@ import proxy
 HOST = "bench.localhost"
 # More than the access log holds, so that the measured requests reuse its records.
 WARM_UP = 1200
-CASES = {"http1": "HTTP/1.1", "http2": "HTTP/2 over TLS", "hop": "HTTP/1.1 to another node"}
+CASES = {"nginx": "nginx, HTTP/1.1", "http1": "HTTP/1.1", "http2": "HTTP/2 over TLS", "hop": "HTTP/1.1 to another node"}
 CLOCK_CALLS = ("clock_gettime", "gettimeofday")
+COLUMNS = {"allocations": "Allocations", "timers": "Timers", "calls": "System calls", "clock": "Clock reads"}
+# The functions whose calls are counted. nginx takes small blocks from a request's pool; its tree holds the timers.
+FUNCTIONS = {
+    "allocations": r"mi_(?:malloc|zalloc|realloc)_aligned|malloc|calloc|posix_memalign",
+    "timers": r"ngx_rbtree_insert|.*tokio::runtime::time.*::reregister",
+}
 
 
 def frame(tag: int, message: bytes) -> bytes:
@@ -72,8 +78,15 @@ def under_callgrind(program: str, folder: Path, name: str) -> list[str]:
     # Callgrind writes it after the proxy has changed its user.
     profile.touch()
     profile.chmod(0o666)
-    files = [f"--callgrind-out-file={profile}", f"--log-file={profile.with_suffix('.log')}"]
+    files = [f"--callgrind-out-file={profile}", "--compress-strings=no", f"--log-file={profile.with_suffix('.log')}"]
     return ["valgrind", "--tool=callgrind", "--vgdb=no", "--trace-syscalls=yes", *files, program]
+
+
+def start_nginx(port: int, backend: str, folder: Path) -> subprocess.Popen[bytes]:
+    site = proxy.NGINX_PROXY.format(port=port, backend=backend)
+    path = folder / "proxy.conf"
+    path.write_text("master_process off;" + proxy.NGINX.format(name="proxy", folder=folder, http=site))
+    return subprocess.Popen([*under_callgrind("nginx", folder, "nginx"), "-c", path, "-p", folder])
 
 
 @contextlib.contextmanager
@@ -86,7 +99,10 @@ def proxies(case: str, program: str, backend: str, folder: Path) -> Iterator[int
             command = under_callgrind(program, folder, name)
             stack.enter_context(stopping(proxy.start_ours(command, port, backend, folder, name, hop)))
 
-        if case == "hop":
+        if case == "nginx":
+            stack.enter_context(stopping(start_nginx(port, backend, folder)))
+            proxy.wait_for(port)
+        elif case == "hop":
             reach = f"127.0.0.1:{proxy.free_port()}"
             start("owner", proxy.free_port(), backend, proxy.Hop(folder, 2, 1, listen=reach))
             start("edge", port, None, proxy.Hop(folder, 1, 2, reach=reach))
@@ -112,7 +128,8 @@ def check_response(case: str, port: int) -> None:
         connection.request("GET", "/", headers={"Host": HOST})
         response = connection.getresponse()
         body = response.read().decode()
-    if (response.status, body) != (200, proxy.BODY) or not response.getheader("x-request-id"):
+    lacks_id = case != "nginx" and not response.getheader("x-request-id")
+    if (response.status, body) != (200, proxy.BODY) or lacks_id:
         sys.exit(f"wrong response: {response.status}\n{response.headers}{body}")
 
 
@@ -130,7 +147,7 @@ def send_requests(case: str, port: int, requests: int) -> None:
 
 
 def count(case: str, program: str, backend: str, folder: Path, requests: int) -> Counter[str]:
-    """Returns the instructions and system calls of a whole run, and leaves its profiles in `folder`/out."""
+    """Returns the counts of a whole run, and leaves its profiles in `folder`/out."""
     shutil.rmtree(folder / "out", ignore_errors=True)
     (folder / "out").mkdir()
     with proxies(case, program, backend, folder) as port:
@@ -143,6 +160,11 @@ def count(case: str, program: str, backend: str, folder: Path, requests: int) ->
         counts["instructions"] += int(re.findall(r"Collected : (\d+)", text)[0])
         for name in re.findall(r"SYSCALL\[[\d,]+\]\(\d+\) (?:sys_)?(\w+)", text):
             counts["clock" if name in CLOCK_CALLS else "calls"] += 1
+
+        profile = log.with_suffix(".out").read_text()
+        for column, functions in FUNCTIONS.items():
+            calls = re.findall(rf"^cfn=(?:{functions})\ncalls=(\d+)", profile, re.MULTILINE)
+            counts[column] += sum(map(int, calls))
     return counts
 
 
@@ -164,14 +186,15 @@ def main() -> None:
 
         with stopping(proxy.start_nginx("backend", proxy.LOAD_CORE, site, folder)):
             proxy.wait_for(port)
-            print("| Per request | Instructions | System calls | Clock reads |\n|---|---|---|---|")
+            print(f"| Per request | Instructions | {' | '.join(COLUMNS.values())} |\n|---|---|---|---|---|---|")
             for case in args.only:
                 short, long = (
                     count(case, args.program, f"127.0.0.1:{port}", folder, requests)
                     for requests in (WARM_UP, WARM_UP + args.requests)
                 )
-                each = {key: (long[key] - short[key]) / args.requests for key in ("instructions", "calls", "clock")}
-                print(f"| {CASES[case]} | {each['instructions']:,.0f} | {each['calls']:.1f} | {each['clock']:.1f} |")
+                each = {key: (long[key] - short[key]) / args.requests for key in long}
+                cells = " | ".join(f"{each.get(column, 0):.1f}" for column in COLUMNS)
+                print(f"| {CASES[case]} | {each['instructions']:,.0f} | {cells} |")
                 for profile in folder.glob("out/*.out") if args.keep else []:
                     shutil.copy(profile, args.keep / f"{case}-{profile.name}")
 
