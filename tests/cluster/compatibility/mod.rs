@@ -3,6 +3,7 @@
 mod data;
 #[cfg(target_arch = "x86_64")]
 mod floor;
+mod former_defaults;
 mod interfaces;
 // The fixtures' images are for amd64.
 #[cfg(target_arch = "x86_64")]

@@ -1,6 +1,6 @@
 //! Rolling upgrades under load: no request fails and no container restarts.
 
-use super::{deploy_shop, is_level_raised, wait_for_new_level};
+use super::{PREVIOUS, deploy_shop, is_level_raised, wait_for_new_level};
 use crate::direct::Pair;
 use crate::harness::{BINARY, Node, on_own_network, text, wait_for};
 use crate::people::People;
@@ -18,7 +18,7 @@ fn install(binary: &Path, node: &Node) {
 }
 
 /// Nodes with a copy of `binary` each. The first one is a server; `joiners` are token kinds.
-fn cluster(binary: &Path, joiners: &[&str]) -> Vec<Node> {
+pub(super) fn cluster(binary: &Path, joiners: &[&str]) -> Vec<Node> {
     let start = |n: usize, command: &str| {
         let mut node = Node::stopped();
         node.binary = node.data.with_file_name("nodectl");
@@ -91,7 +91,7 @@ fn assert_refused(node: &Node, binary: &Path, flags: &[&str], cause: &str) {
 }
 
 /// Upgrades to this binary with a byte appended, and returns the order of the nodes.
-fn upgrade_to_another_build(nodes: &[Node]) -> serde_json::Value {
+pub(super) fn upgrade_to_another_build(nodes: &[Node]) -> serde_json::Value {
     let (path, build) = (nodes[0].data.with_file_name("new"), [fs::read(BINARY).unwrap(), vec![0]].concat());
     fs::write(&path, &build).unwrap();
     let proxies: Vec<String> = nodes.iter().map(proxy_pid).collect();
@@ -164,9 +164,19 @@ fn a_binary_that_hangs_is_rolled_back_after_a_minute() {
     });
 }
 
+/// The binary that `tools/build-released` builds. Without it, the calling test is skipped.
+pub(super) fn released_binary() -> Option<PathBuf> {
+    let version = PREVIOUS.version;
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/released/{version}/nodectl"));
+    if !path.exists() {
+        crate::skipped::skipped(&format!("needs version {version}: run tools/build-released"));
+        return None;
+    }
+    Some(path)
+}
+
 /// `.ci/run` builds the previous release, and runs the first test last. The soak is in the second tier.
 mod from_release {
-    use super::super::PREVIOUS;
     use super::*;
 
     #[test]
@@ -223,17 +233,6 @@ mod from_release {
             open.assert_open();
             nodes.reverse();
         });
-    }
-
-    /// The binary that `tools/build-released` builds. Without it, the calling test is skipped.
-    fn released_binary() -> Option<PathBuf> {
-        let version = PREVIOUS.version;
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/released/{version}/nodectl"));
-        if !path.exists() {
-            crate::skipped::skipped(&format!("needs version {version}: run tools/build-released"));
-            return None;
-        }
-        Some(path)
     }
 
     fn restart_on_this_version(node: &mut Node) {
