@@ -12,12 +12,11 @@ const RECENT_MAX: usize = 5;
 /// The time that the charts show on each side of an incident.
 const MARGIN_MS: u64 = 600_000;
 /// The kinds of event that may cause an incident, and the label and the page of the control that helps.
-const CONTROLS: [(&[&str], &str, &str); 10] = [
+const CONTROLS: [(&[&str], &str, &str); 9] = [
     (&["deploy", "setting", "probe", "crash"], "Roll back", "apps/APP?tab=releases"),
     (&["oom-kill", "cpu-throttling"], "Raise its limits", "apps/APP?tab=settings"),
     (&["traffic"], "Block clients", "apps/APP?tab=routes"),
     (&["traffic", "scale", "stop"], "Scale or start it", "apps/APP"),
-    (&["lock", "slow-statement", "connections", "memory-full"], "See its sessions", "databases/APP"),
     (&["database"], "See its databases", "databases?q=APP"),
     (&["unrouted", "certificate"], "Change its domains", "apps/APP?tab=routes"),
     (&["job", "job-failed"], "Pause or retry the job", "apps/APP?tab=jobs"),
@@ -38,7 +37,7 @@ pub(in crate::pages) async fn render(context: &Context, app: &str) -> (String, V
     let body = match context.sample(rpc::history::INCIDENTS, request).await {
         Ok(reply) => html! {
             @if reply.incidents.is_empty() { p class="empty" { "No incident was recorded in this time." } }
-            @for it in reply.incidents.iter().rev() { (details(app, it)) }
+            @for it in reply.incidents.iter().rev() { (details(context, app, it)) }
             @if reply.omitted > 0 { p class="dim" { (reply.omitted) " more appear in shorter ranges." } }
             @for gap in &reply.unmeasured { p class="dim" { "No server recorded metrics from " (bounds(*gap)) "." } }
         },
@@ -102,7 +101,7 @@ fn summary(incident: &v1::Incident, tenant: &str) -> Markup {
     } }
 }
 
-fn details(app: &str, incident: &v1::Incident) -> Markup {
+fn details(context: &Context, app: &str, incident: &v1::Incident) -> Markup {
     let time = incident.period.unwrap_or_default();
     html! { div class="incident" {
         h3 { (bounds(time)) ": " (incident.symptoms.join(", ")) }
@@ -126,7 +125,11 @@ fn details(app: &str, incident: &v1::Incident) -> Markup {
             }
             @for warning in &incident.warnings { li class="dim" { (widgets::prose(warning)) } }
         }
-        (controls(app, incident))
+        @if context.is_database(app) {
+            p { a class="button" href={ "/ui/databases/" (app) } { "See its sessions and members" } }
+        } @else {
+            (controls(app, incident))
+        }
         @if !incident.last_lines.is_empty() {
             p class="dim" { "The last lines of " (incident.last_lines_of) ":" }
             pre class="output" tabindex="0" { (incident.last_lines.join("\n")) }
