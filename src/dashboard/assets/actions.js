@@ -1,7 +1,7 @@
 // Opens dialogs and submits forms. The server replies with `html`, `message`, `location` or `error`.
 
 import { parse } from "./patch.js";
-import { Plan, fieldsOf, withLocalTimes } from "./plan.js";
+import { Plan, fieldsOf, offerConsents, withLocalTimes } from "./plan.js";
 
 const dialog = document.getElementById("dialog");
 
@@ -67,7 +67,7 @@ async function send(form, body) {
   const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
   const reply = await request(form.action, { method: "POST", headers, body }, form.querySelector(".output"));
   if (reply.error) {
-    form.classList.add("refused");
+    offerConsents(form, reply.error);
     plan?.refresh();
   }
   return reply;
@@ -86,8 +86,10 @@ export async function submit(form, body = fieldsOf(form)) {
   if (button) button.textContent = label;
 
   if (reply.error) {
-    if (error?.isConnected) error.textContent = withLocalTimes(reply.error);
-    else toast(reply.error);
+    if (!error?.isConnected) return toast(reply.error);
+    showProse(error, reply.error);
+    // In a tall dialog, it would be below the edge.
+    error.scrollIntoView({ block: "center" });
   } else if (reply.html) {
     open(reply.html);
   } else if (reply.location) {
@@ -101,11 +103,17 @@ export async function submit(form, body = fieldsOf(form)) {
   }
 }
 
+// Sets the text's `commands` as code.
+function showProse(element, text) {
+  const asCode = (textContent) => Object.assign(document.createElement("code"), { textContent });
+  element.replaceChildren(...withLocalTimes(text).split("`").map((piece, index) => (index % 2 ? asCode(piece) : piece)));
+}
+
 let hiding;
 export function toast(text) {
   const box = document.getElementById("toast");
   if (!box) return;
-  box.textContent = withLocalTimes(text);
+  showProse(box, text);
   clearTimeout(hiding);
   hiding = setTimeout(() => box.replaceChildren(), 4000 + 60 * text.length);
 }

@@ -25,6 +25,17 @@ export function withLocalTimes(text) {
   });
 }
 
+/**
+ * Shows the boxes that a refusal names, or all if it names none.
+ * @param {HTMLFormElement} form
+ * @param {string} refusal
+ */
+export function offerConsents(form, refusal) {
+  const all = [...form.querySelectorAll("label.consent")];
+  const named = all.filter((label) => refusal.includes(label.textContent ?? ""));
+  for (const label of named.length ? named : all) label.classList.add("offered");
+}
+
 export class Plan {
   /** The fingerprint of the plan on the screen. Empty if the action may go ahead without one. */
   #fingerprint = "";
@@ -37,11 +48,13 @@ export class Plan {
   constructor(form) {
     this.form = form;
     this.region = form.querySelector("[data-plan]");
+    this.error = form.querySelector(".error[role=alert]");
     this.isUrgent = form.hasAttribute("data-urgent");
     form.toggleAttribute("data-outdated", true);
     form.addEventListener("input", ({ target }) => {
       if (target instanceof HTMLInputElement && target.name === "confirm") return;
       form.toggleAttribute("data-outdated", true);
+      this.error?.replaceChildren();
       this.#requests += 1;
       clearTimeout(this.#timer);
       this.#timer = window.setTimeout(() => this.refresh(), TYPING_PAUSE_MS);
@@ -92,7 +105,10 @@ export class Plan {
     if (command && reply.command !== undefined) command.innerHTML = reply.command;
     if (this.region && reply.plan === undefined) this.region.textContent = `No plan: ${reply.error}`;
     else if (this.region) this.region.innerHTML = withLocalTimes(reply.plan);
-    if (reply.isRefused) this.form.classList.add("refused");
+    const text = this.region?.textContent ?? "";
+    if (reply.isRefused) offerConsents(this.form, text);
+    // The button's error already says it.
+    if (this.error?.textContent && text === `No plan: ${this.error.textContent}`) this.region?.replaceChildren();
     this.#fingerprint = reply.fingerprint ?? (this.isUrgent ? "" : NO_PLAN);
     this.form.removeAttribute("data-outdated");
   }
