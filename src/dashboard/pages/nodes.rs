@@ -130,10 +130,12 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
             (context.button("Uncordon", "uncordon", &of_node))
         } @else { (context.button("Cordon", "cordon", &of_node)) }
         @if !node.draining { (context.button("Drain", "drain", &of_node)) }
-        (context.button("Reboot", "node-reboot", &of_node))
         @if node.status() == v1::NodeStatus::Down {
             (context.button("Remove", "node-remove", &of_node))
-        } @else if context.snapshot.nodes.len() > 1 { (context.button("Remove", "node-leave", &of_node)) }
+        } @else {
+            (context.button("Reboot", "node-reboot", &of_node))
+            @if context.snapshot.nodes.len() > 1 { (context.button("Remove", "node-leave", &of_node)) }
+        }
     };
 
     let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);

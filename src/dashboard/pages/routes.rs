@@ -112,12 +112,16 @@ async fn blocked_clients(context: &Context, app: &str) -> Markup {
         html! { tr {
             td { code { (it.network) } }
             td { @if it.app.is_empty() { "all apps" } @else { "this app" } }
-            td { @if let Some(at) = it.expires_at_ms { (widgets::time(at)) } @else { "never" } }
+            td { @if let Some(at) = it.expires_at_ms { (widgets::time(at)) } @else { "no end" } }
             td class="end" { (context.button("Unblock", "block-remove", &entry)) }
         } }
     });
     let table = widgets::table(&["Network", "For", "Expires", ""], "No client is blocked.", &mut rows);
-    section("Blocked clients", context.button("Block clients", "block-add", &[("app", app)]), table)
+    section(
+        "Blocked clients",
+        context.button("Block clients", "block-add", &[("app", app)]),
+        html! { div class="stacked" { (table) } },
+    )
 }
 
 fn rules(routes: &[v1::RouteView]) -> Markup {

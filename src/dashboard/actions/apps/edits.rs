@@ -114,7 +114,7 @@ fn add_domain(form: &mut Form) -> Declared {
             form.input("process", "Process").hint("the main one").among(&processes).option("--process");
     }
     let field = form.input("tls", "HTTPS").hint("with an uploaded or else an automatic certificate");
-    request.tls = field.among(&["", "off"]).option("--tls");
+    request.tls = field.among(&["", "auto", "manual", "off"]).option("--tls");
     request.options = Some(options(form));
     Ok(call(rpc::edits::ADD_DOMAIN, request, outcome))
 }

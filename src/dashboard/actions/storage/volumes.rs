@@ -11,6 +11,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("drill", AppDeployer, drill).without_dry_run(),
     Action::new("restore", AppDeployer, restore).destructive(),
     Action::new("volume-remove", AppDeployer, remove).destructive(),
+    Action::new("volume-reset", AppDeployer, reset).destructive(),
     Action::new("undelete", AppDeployer, undelete),
 ];
 
@@ -64,12 +65,22 @@ fn remove(form: &mut Form) -> Declared {
     Ok(change(rpc::volumes::REMOVE, v1::VolumeRequest { volume, ..Default::default() }, message))
 }
 
+fn reset(form: &mut Form) -> Declared {
+    let volume = form.subject("Reset", "volume", "volume reset");
+    let message = format!("{volume} starts empty.");
+    Ok(change(rpc::volume_lifecycle::RESET, v1::VolumeRequest { volume, ..Default::default() }, message))
+}
+
 fn undelete(form: &mut Form) -> Declared {
     let volume = form.subject("Undelete", "volume", "volume undelete");
     let id = form.parameter("id");
     form.option("--id", &id);
 
-    let message = format!("Undeleted {volume}.");
+    let mut message = format!("Undeleted {volume}.");
+    let app = volume.split('/').next().unwrap_or_default();
+    if form.context().app(app).is_none() {
+        message.push_str(&format!(" To use its data, create an app or a database named {app}."));
+    }
     let request = v1::UndeleteVolumeRequest {
         volume,
         id: optional_number("the ID", &id)?,

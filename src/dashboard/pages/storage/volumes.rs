@@ -2,7 +2,7 @@
 
 use super::{backup_store, backups};
 use crate::pages::{Context, Page};
-use crate::states::Tone;
+use crate::states::{self, Tone};
 use crate::widgets::{self, Bytes, badge, link, prose, section, time};
 use maud::{Markup, html};
 use nodectl_model::app::volume::layer_files::is_trash_name;
@@ -118,6 +118,8 @@ fn row(
     is_on: bool,
 ) -> Markup {
     let newest = series.and_then(|series| series.backups.last());
+    // Only the server knows whether missing data is the cause. It refuses a reset otherwise.
+    let is_down = context.app(app_of(name)).map(states::counts).is_some_and(|(ready, wanted)| ready < wanted);
     html! { tr id={ "volume-" (name) } {
         td { (link("volumes", name)) }
         td { @if let Some(series) = series { (badge(backups::state(series))) } }
@@ -138,7 +140,11 @@ fn row(
         td class="end" {
             @if is_on && volume.is_some() { (context.button("Back up", "backup-run", &[("volume", name)])) }
             @if let Some(newest) = newest { (backups::restore_button(context, name, newest)) }
-            @if volume.is_some_and(|it| it.path.is_empty()) { (context.button("Delete", "volume-remove", &[("volume", name)])) }
+            @if volume.is_some_and(|it| it.path.is_empty() || it.node.is_empty()) {
+                (context.button("Delete", "volume-remove", &[("volume", name)]))
+            } @else if volume.is_some_and(|it| it.node_is_up) && is_down {
+                (context.button("Start empty", "volume-reset", &[("volume", name)]))
+            }
         }
     } }
 }
