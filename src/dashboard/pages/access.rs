@@ -72,6 +72,7 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
             ("tenant", tenant),
             ("role", role),
             ("only", only),
+            ("has_others", if user.grants.len() > 1 { "on" } else { "" }),
         ];
         html! { tr id={ "user-" (user.id) "-" (tenant) @if !only.is_empty() { "-" (only) } } {
             td { (user.name) }

@@ -100,7 +100,10 @@ impl Change {
         };
         let mut effects = Vec::new();
         if after.removing && !before.removing {
-            effects.push(format!("{key} is removed, with its releases and routes."));
+            effects.push(match self.before.database(key) {
+                Some(_) => format!("Database {key} is removed."),
+                None => format!("{key} is removed, with its releases and routes."),
+            });
             let kept = self.before.volumes_of(key).filter(|_| !after.discard);
             effects.extend(kept.map(|record| format!("Volume {} is kept.", record.key)));
         } else if after.stopped && !before.stopped {
@@ -319,7 +322,14 @@ impl Change {
             match (before.operators.get(&id), after.operators.get(&id)) {
                 (Some(old), None) => effects.push(format!("The login of {} ends.", old.name)),
                 (Some(old), Some(new)) if old.memberships != new.memberships => {
-                    effects.push(format!("The roles of {} change.", old.name));
+                    let [old_roles, new_roles] = [old, new].map(|login| {
+                        BTreeSet::from_iter(login.memberships.iter().flatten().map(|it| it.grant.to_string()))
+                    });
+                    let lost = old_roles.difference(&new_roles).map(|role| format!("no longer {role}"));
+                    let gained = new_roles.difference(&old_roles).map(|role| format!("now {role}"));
+                    let change = listed(lost.chain(gained))
+                        .unwrap_or_else(|| "only their tokens or expiry".to_owned());
+                    effects.push(format!("The roles of {} change: {change}.", old.name));
                 }
                 _ => {}
             }

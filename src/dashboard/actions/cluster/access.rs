@@ -81,13 +81,14 @@ fn invitation(link: &str, address: &str, token: &str) -> Markup {
 
 fn change_role(form: &mut Form) -> Declared {
     let context = form.context();
-    let (name, user) = user_fields(form, "Change", "user set");
+    let (name, mut user) = user_fields(form, "Change", "user set");
     form.title = format!("Change the role of {name}");
     let role = role_field(form, "Role", context.field("role"))?;
     form.argument(role_name(role));
     let field = form.input("apps", "For this app; another name adds a role").hint("all apps");
     let app = field.initial(context.field("only")).option("--app");
     let is_tenant_role = form.flag("--tenant-role", app.is_empty());
+    departure_fields(form, &mut user);
 
     let message = format!("{name} now has the role {}.", role_name(role));
     let request = v1::SetRoleRequest {
@@ -105,36 +106,34 @@ fn change_role(form: &mut Form) -> Declared {
 fn remove_user(form: &mut Form) -> Declared {
     let (name, mut request) = user_fields(form, "Remove", "user rm");
     let app = form.parameter("only");
-    if form.checkbox("one_role", "Only this role, and keep the user's others", false) {
+    let has_others = form.context().is_checked("has_others");
+    if form.checkbox("one_role", "Only this role, and keep the user's others", has_others) {
         form.option("--app", &app);
         request.is_tenant_role = form.flag("--tenant-role", app.is_empty());
         request.app = app;
     }
-    let message = format!("Removed {name}.");
+    departure_fields(form, &mut request);
+    let is_one_role = request.is_tenant_role || !request.app.is_empty();
+    let message = format!("Removed {}{name}.", if is_one_role { "that role of " } else { "" });
     Ok(call(rpc::tenants::REMOVE_USER, request, |reply| with_departure(message, reply.departure)))
 }
 
-/// The user's name, and the fields that a removal and a change of role share.
+/// The user's name, and a request for that user.
 fn user_fields(form: &mut Form, verb: &str, subcommand: &str) -> (String, v1::RemoveUserRequest) {
     let name = form.parameter("name");
     let tenant = form.parameter("tenant");
     let in_tenant = if tenant.is_empty() { String::new() } else { format!("--tenant {} ", quote(&tenant)) };
     let user = form.subject(verb, "id", &format!("{in_tenant}{subcommand}"));
     form.title = format!("{verb} {name}");
+    (name, v1::RemoveUserRequest { tenant, user, ..Default::default() })
+}
 
+/// The fields that a removal and a change of role share.
+fn departure_fields(form: &mut Form, request: &mut v1::RemoveUserRequest) {
     let field =
         form.input("keep_tokens", "An owner's tokens to take over").hint("none; IDs, separated by spaces");
-    let keep_tokens = field.options("--keep-token");
-    (
-        name,
-        v1::RemoveUserRequest {
-            tenant,
-            user,
-            keep_tokens,
-            force: lose_last_owner(form),
-            ..Default::default()
-        },
-    )
+    request.keep_tokens = field.options("--keep-token");
+    request.force = lose_last_owner(form);
 }
 
 fn lose_last_owner(form: &mut Form) -> bool {
