@@ -116,6 +116,30 @@ def valkey(browser):
     shell("await teapot nodectl db connect cache GET item")
 
 
+def postgres(browser):
+    shell("""postgres_image postgres:15; nodectl db add postgres books --image postgres:15
+        nodectl db connect books -c 'CREATE TABLE orders AS SELECT 42 AS id'
+        nodectl db connect books -c BEGIN -c 'LOCK orders' -c 'SELECT pg_sleep(600)' &>~/holder.log &
+        await pg_sleep nodectl db show books
+        nodectl db connect books -c 'ALTER TABLE orders ADD note text' &>~/waiter.log &
+        await blocked nodectl why books --since 1h""")
+    browser.open("apps/books?tab=incidents")
+    browser.click(".incident .button")
+    browser.click("[data-dialog*=db-kill]")
+    browser.submit()
+    shell("await 'ALTER TABLE' cat ~/waiter.log")
+
+    browser.act("databases/books", "db-remove", confirm="books")
+    browser.sees("Removing books.")
+    shell("await books/data.1 nodectl volume ls --deleted")
+    browser.act("volumes", "undelete?volume=books")
+    browser.sees("create an app or a database named books")
+    browser.act("databases", "db-create", name="books", image="postgres:15")
+    browser.sees("Start on the undeleted volumes", within="dialog .consent")
+    browser.submit(reuse_volumes=True)
+    shell("await 42 nodectl db connect books -Atc 'SELECT id FROM orders'")
+
+
 def single_sign_on(browser):
     dashboard = "https://dash.example.com"
     issuer = services.identity_provider(dashboard)
@@ -155,6 +179,6 @@ def drain(browser):
 
 # The function of the manual's tests that starts the cluster, and the cases that share it.
 CLUSTERS = {
-    "one_node": [registry, forge, bucket, certificates, receivers, valkey, single_sign_on],
+    "one_node": [registry, forge, bucket, certificates, receivers, valkey, postgres, single_sign_on],
     "three_nodes": [drain],
 }
