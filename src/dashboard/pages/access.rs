@@ -77,7 +77,7 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
         html! { tr id={ "user-" (user.id) "-" (tenant) @if !only.is_empty() { "-" (only) } } {
             td { (user.name) }
             td { code { (format!("{:.8}", user.id)) } }
-            td {
+            td class="wrap" {
                 (role_of(user, grant))
                 @if let Some(at) = expiry { div class="dim" { "Expiry: " (widgets::time(at)) } }
             }
@@ -89,7 +89,8 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
         } }
     });
 
-    widgets::table(&["User", "ID", "Role", "First login", ""], "No users.", &mut rows)
+    let table = widgets::table(&["User", "ID", "Role", "First login", ""], "No users.", &mut rows);
+    html! { div class="stacked" { (table) } }
 }
 
 /// A user of the identity provider who only visits apps has no role.
