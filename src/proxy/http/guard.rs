@@ -12,6 +12,7 @@ use super::framing::{Position, Scanner};
 use crate::{stream, tick};
 use futures_util::FutureExt;
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
@@ -21,6 +22,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
 const LINGER: Duration = Duration::from_secs(1);
+/// Copying this much costs less than writev(2), which passes through the kernel's file layer as send(2) does not.
+const JOINED_WRITE_BYTES: usize = 4096;
 
 /// The activity of a client connection. Used by one thread; the fields are atomic only because hyper requires
 /// upgradable connections to be `Send`.
@@ -372,6 +375,13 @@ impl<S: Transport> AsyncWrite for Guard<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if slices.iter().map(|slice| slice.len()).sum::<usize>() <= JOINED_WRITE_BYTES {
+            let mut joined = [MaybeUninit::uninit(); JOINED_WRITE_BYTES];
+            let mut joined = ReadBuf::uninit(&mut joined);
+            slices.iter().for_each(|slice| joined.put_slice(slice));
+            return self.poll_write(cx, joined.filled());
+        }
+
         let this = self.get_mut();
         let polled = this.stream().poll_write_vectored(cx, slices);
         this.note_write(polled)
