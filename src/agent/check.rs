@@ -7,6 +7,7 @@ use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use nodectl_base::background;
 use nodectl_model::app::{ProbeTarget, Scheme};
+use nodectl_model::reason::{Message, Reason};
 use nodectl_runtime::{Container, ExecSpec};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -32,10 +33,11 @@ pub enum ConnectError {
 impl From<ConnectError> for Answer {
     fn from(error: ConnectError) -> Self {
         match error {
-            ConnectError::Timeout { .. } => Answer::Timeout(error.to_string()),
-            ConnectError::NoListener { .. } | ConnectError::Failed { .. } => {
-                Answer::Failed(error.to_string())
+            ConnectError::Timeout { .. } => Answer::Timeout(error.to_string().into()),
+            ConnectError::NoListener { .. } => {
+                Answer::Failed(Message::new(Reason::PortClosed, error.to_string()))
             }
+            ConnectError::Failed { .. } => Answer::Failed(error.to_string().into()),
         }
     }
 }
@@ -141,8 +143,10 @@ async fn exchange(
 
     let answer = match tokio::time::timeout(timeout, answered).await {
         Ok(Ok(response)) => return response,
-        Ok(Err(reason)) => Answer::Failed(format!("{request_line}: {reason}")),
-        Err(_) => Answer::Timeout(format!("{request_line} did not answer within {} ms", timeout.as_millis())),
+        Ok(Err(reason)) => Answer::Failed(format!("{request_line}: {reason}").into()),
+        Err(_) => {
+            Answer::Timeout(format!("{request_line} did not answer within {} ms", timeout.as_millis()).into())
+        }
     };
     visitor::Response { answer, is_client_error: false, redirect: None, sets_cookie: false }
 }
@@ -165,7 +169,7 @@ fn request(
 pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -> Answer {
     let mut session = match container.exec_probe(spec).await {
         Ok(session) => session,
-        Err(error) => return Answer::Failed(error.to_string()),
+        Err(error) => return Answer::Failed(error.to_string().into()),
     };
     drop(session.take_stdin());
 
@@ -179,9 +183,13 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
     // Dropping the session kills the command.
     Answer::Failed(match tokio::time::timeout(timeout, call).await {
         Ok((0, _)) => return Answer::Well,
-        Ok((status, output)) if output.is_empty() => format!("the check exited with status {status}"),
-        Ok((status, output)) => format!("the check exited with status {status}: {output}"),
-        Err(_) => return Answer::Timeout(format!("the check did not end within {} ms", timeout.as_millis())),
+        Ok((status, output)) if output.is_empty() => format!("the check exited with status {status}").into(),
+        Ok((status, output)) => format!("the check exited with status {status}: {output}").into(),
+        Err(_) => {
+            return Answer::Timeout(
+                format!("the check did not end within {} ms", timeout.as_millis()).into(),
+            );
+        }
     })
 }
 

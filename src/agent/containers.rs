@@ -356,11 +356,11 @@ impl Containers for Host {
         health: &Health,
     ) -> Answer {
         if let Some(reason) = self.pause_reason(instance) {
-            return Answer::Maintenance(reason);
+            return Answer::Maintenance(reason.into());
         }
         let answer = self.run_probe(instance, attempt, address, health).await;
         let answer = self.apply_waiver(instance, attempt, health, answer).await;
-        self.pause_reason(instance).map_or(answer, Answer::Maintenance)
+        self.pause_reason(instance).map_or(answer, |reason| Answer::Maintenance(reason.into()))
     }
 
     async fn request_page(

@@ -175,7 +175,7 @@ async fn check_once(containers: &impl Containers, probe: &Probe, health: &Health
     let limit = health.timeout + Duration::from_millis(500);
     let answer = tokio::time::timeout(limit, check).await;
     answer.unwrap_or_else(|_| {
-        Answer::Timeout(format!("it did not answer within {} ms", health.timeout.as_millis()))
+        Answer::Timeout(format!("it did not answer within {} ms", health.timeout.as_millis()).into())
     })
 }
 

@@ -272,7 +272,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 let containers = self.containers.clone();
                 let gate = self.gate.clone();
                 let track = self.engine.tracks().get(&instance);
-                let reason = track.map(|track| track.observed().message).unwrap_or_default();
+                let reason = track.map(|track| track.observed().message.text).unwrap_or_default();
                 background::spawn(async move {
                     gate.close(instance, attempt, Duration::ZERO).await;
                     containers.kill(instance, attempt, reason).await;

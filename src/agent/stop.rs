@@ -63,7 +63,7 @@ impl<C: Containers, G: Gate> Stop<'_, C, G> {
     async fn until_urgent(&self) {
         let Some(assignment) = &self.assignment else { return std::future::pending().await };
         let blocks_replacement = assignment.process().is_some_and(|process| process.stops_first())
-            || Reason::MakesRoom.is_in(&assignment.instance.cause.reason);
+            || assignment.instance.cause.reason.has(Reason::MakesRoom);
         if !blocks_replacement {
             self.gate.until_unserved(&assignment.instance.process_key()).await;
         }

@@ -146,7 +146,7 @@ fn assigned_instance_starts_and_is_ready_after_first_successful_probe() {
     story.see(Seen::Probed(Answer::Well));
     let observed = story.observed();
     assert_eq!((observed.phase, observed.ready, observed.address), (Phase::Running, true, address()));
-    assert_eq!(observed.message, "");
+    assert_eq!(observed.message.text, "");
 }
 
 /// Each report is a change for the whole cluster.
@@ -158,13 +158,14 @@ fn changing_probe_messages_are_rate_limited() {
 
     let mut reports = 0;
     for second in 0..10 {
-        reports +=
-            u32::from(story.see(Seen::Probed(Answer::Failed(format!("the queue has {second} entries")))));
+        reports += u32::from(
+            story.see(Seen::Probed(Answer::Failed(format!("the queue has {second} entries").into()))),
+        );
         story.now = story.now.saturating_add(Duration::from_secs(1));
     }
 
     assert_eq!(reports, 2);
-    assert_eq!(story.observed().message, "the queue has 5 entries");
+    assert_eq!(story.observed().message.text, "the queue has 5 entries");
 }
 
 #[test]

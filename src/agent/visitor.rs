@@ -87,7 +87,7 @@ where
         let direct = send(None).await?;
         let only_redirects = direct.redirect.is_some() && direct.answer.serves();
         return Ok(if only_redirects {
-            Answer::Degraded(format!("{reason} to a visitor"))
+            Answer::Degraded(reason.reworded(format!("{reason} to a visitor")))
         } else {
             direct.answer
         });
@@ -99,7 +99,7 @@ where
     }
 
     let hint = if scheme == Scheme::Https { "; make the app trust the X-Forwarded-Proto header" } else { "" };
-    let reason = format!("{} redirects to itself{hint}", page.request_line);
+    let reason = format!("{} redirects to itself{hint}", page.request_line).into();
     // A cookie, or a header that only real visitors have, may end the loop.
     let is_certain = page.scheme == Some(scheme) && !response.sets_cookie;
     Ok(if is_certain { Answer::Unwell(reason) } else { Answer::Degraded(reason) })

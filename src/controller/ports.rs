@@ -5,7 +5,6 @@ use nodectl_model::app::{Check, Release};
 use nodectl_model::command::{Change, ChangeKind, Expect};
 use nodectl_model::ids::{AppKey, InstanceId};
 use nodectl_model::instance::{Desired, Instance, Phase};
-use nodectl_model::reason::listening_ports;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::hash::content_hash;
 use std::collections::BTreeMap;
@@ -87,12 +86,8 @@ fn candidate<'a>(state: &'a ClusterState, app: &'a AppKey) -> Option<Candidate<'
 /// The one port that a starting instance of `web` has opened instead of its own.
 fn only_port(instance: &Instance) -> Option<u16> {
     let is_starting = instance.desired == Desired::Run && instance.observed.phase == Phase::Starting;
-    match listening_ports(&instance.observed.message)[..] {
-        [port] if is_starting && instance.process.as_str() == "web" && !PRIVATE_PORTS.contains(&port) => {
-            Some(port)
-        }
-        _ => None,
-    }
+    let port = instance.observed.message.reasons.only_port?;
+    (is_starting && instance.process.as_str() == "web" && !PRIVATE_PORTS.contains(&port)).then_some(port)
 }
 
 #[cfg(test)]
@@ -100,6 +95,7 @@ mod tests {
     use super::*;
     use nodectl_model::command::Action;
     use nodectl_model::ids::ReleaseNumber;
+    use nodectl_model::reason::{Message, Topic};
     use nodectl_model::resources::Resources;
     use nodectl_scheduler::testing::{World, key};
     use std::sync::Arc;
@@ -126,7 +122,8 @@ mod tests {
         world.report(id, |seen| {
             seen.phase = Phase::Starting;
             seen.started_at = Some(now);
-            seen.message = format!("nothing listens on port 8080, but the app listens on {listeners}");
+            let text = format!("nothing listens on port 8080, but the app listens on {listeners}");
+            seen.message = Message::decode(Topic::Health, &text);
         });
 
         let mut sightings = Sightings::default();

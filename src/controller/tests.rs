@@ -153,7 +153,7 @@ fn tried(errors: u64) -> (u64, DeploymentStatus, String) {
 
     let last = world.state.deployments.values().next_back().expect("two ran").clone();
     let took = last.finished_at.expect("it ended").since(last.started_at).as_secs();
-    (took, last.status, last.message.clone())
+    (took, last.status, last.message.to_string())
 }
 
 #[test]

@@ -14,6 +14,7 @@ use super::ids::{
     ReleaseNumber, TenantName, Zone,
 };
 use super::instance::Observed;
+use super::reason::Message;
 use super::resources::Resources;
 use super::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -411,16 +412,16 @@ pub enum ChangeKind {
         release: ReleaseNumber,
         generation: u64,
         node: NodeId,
-        reason: String,
+        reason: Message,
     },
     Stop {
         instance: InstanceId,
-        reason: String,
+        reason: Message,
     },
     /// Stop an instance that fails on its node only, and record that against the node.
     Evict {
         instance: InstanceId,
-        reason: String,
+        reason: Message,
     },
     /// Stop an instance to make room for a process with a higher priority.
     Preempt {
@@ -441,7 +442,7 @@ pub enum ChangeKind {
         app: AppKey,
         deployment: DeploymentId,
         status: DeploymentStatus,
-        message: String,
+        message: Message,
     },
     /// An app that is being removed and has no instance left.
     ForgetApp {
@@ -464,7 +465,7 @@ pub enum ChangeKind {
     Warn {
         app: AppKey,
         deployment: DeploymentId,
-        warning: String,
+        warning: Message,
         /// The process whose baseline no longer applies.
         waived: Option<ProcessName>,
     },

@@ -2,6 +2,7 @@
 //! (written by its agent).
 
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
+use super::reason::{Message, Reason};
 use super::time::Timestamp;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -60,7 +61,7 @@ impl Instance {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cause {
     pub index: u64,
-    pub reason: String,
+    pub reason: Message,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -85,7 +86,7 @@ pub struct Observed {
     /// How the previous attempt ended.
     pub last_exit: Option<Exit>,
     /// The current status for users, such as the failing probe or the reason for a backoff.
-    pub message: String,
+    pub message: Message,
     /// When this attempt began to run.
     pub started_at: Option<Timestamp>,
     /// In backoff: when the next attempt is due.
@@ -101,17 +102,17 @@ pub struct Observed {
 impl Observed {
     /// Whether it has ended, and its restart policy leaves it so. The instance keeps its slot.
     pub fn has_exited(&self) -> bool {
-        self.phase == Phase::Backoff && self.retry_at.is_none() && self.message == NOT_RESTARTED
+        self.phase == Phase::Backoff && self.retry_at.is_none() && self.message.has(Reason::NotRestarted)
     }
 
     /// Whether it is unready only because its health checks time out, perhaps behind a slow request.
     pub fn is_busy(&self) -> bool {
-        self.phase == Phase::Running && !self.ready && crate::reason::Reason::Busy.is_in(&self.message)
+        self.phase == Phase::Running && !self.ready && self.message.has(Reason::Busy)
     }
 
     /// Whether it accepts connections, and is unready only because its first response is outstanding.
     pub fn is_loading(&self) -> bool {
-        self.phase == Phase::Starting && crate::app::front_page::PageOutcome::Silent.is_in(&self.message)
+        self.phase == Phase::Starting && self.message.has(Reason::PageSilent)
     }
 
     /// Whether it [has exited](Self::has_exited) because its work is done.
@@ -128,7 +129,7 @@ impl Observed {
     }
 }
 
-/// The message of an instance that [has exited](Observed::has_exited). It is stored, so keep the wording.
+/// The message of an instance that [has exited](Observed::has_exited).
 pub const NOT_RESTARTED: &str = "not restarted, by its restart policy";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -175,7 +176,7 @@ pub enum Exit {
     /// Its shim vanished: the container was killed as a result, or was lost with its machine.
     ShimLost,
     /// Killed by the agent because its health checks failed.
-    Unhealthy(String),
+    Unhealthy(Message),
 }
 
 impl fmt::Display for Exit {

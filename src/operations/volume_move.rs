@@ -222,7 +222,7 @@ fn stop_instances(attempt: &mut Attempt, mut plan: VolumeMove) -> Result<Progres
     for user in users {
         if user.desired == Desired::Run {
             attempt.operation.note(format!("stopping {}", user.name()));
-            let reason = format!("its volumes move to {}", plan.destination_name);
+            let reason = format!("its volumes move to {}", plan.destination_name).into();
             changes
                 .push(Change { expects: Vec::new(), kind: ChangeKind::Stop { instance: user.id, reason } });
         }

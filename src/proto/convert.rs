@@ -22,6 +22,7 @@ mod network;
 mod outcome;
 mod outside;
 mod placement;
+mod reason;
 pub mod routes;
 mod scheduling;
 pub mod secret;

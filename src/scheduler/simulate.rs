@@ -527,7 +527,7 @@ impl Copy {
 impl Copy {
     fn makes_room(&self, change: &ChangeKind) -> Option<ProcessKey> {
         let ChangeKind::Stop { instance, reason } = change else { return None };
-        self.state.instance(*instance).filter(|_| Reason::MakesRoom.is_in(reason)).map(|it| it.process_key())
+        self.state.instance(*instance).filter(|_| reason.has(Reason::MakesRoom)).map(|it| it.process_key())
     }
 
     fn runs_once(&self, instance: &Instance) -> bool {

@@ -10,6 +10,7 @@ use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, Command, NodeFacts, Outcome, Report, Touched};
 use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName, Zone};
 use nodectl_model::instance::{Desired, Exit, Instance, Observed, Phase};
+use nodectl_model::reason::{Message, Topic};
 use nodectl_model::resources::Resources;
 use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
@@ -175,7 +176,7 @@ impl World {
             seen.attempt = seen.attempt.max(1);
             seen.phase = Phase::Running;
             seen.ready = false;
-            seen.message = reason.into();
+            seen.message = Message::decode(Topic::Health, reason);
         });
     }
 

@@ -278,7 +278,7 @@ fn rollout_stages_are_printed_as_they_start() {
     let ran = Observed {
         attempt: 1,
         phase: Phase::Stopped as i32,
-        last_exit: Some(Exit { exit: Some(exit::Exit::Code(0)) }),
+        last_exit: Some(Exit { exit: Some(exit::Exit::Code(0)), stated_reasons: None }),
         ..Observed::default()
     };
     let rollout = vec![

@@ -61,7 +61,7 @@ pub fn instance(slot: u32, release: u64, observed: Observed) -> Instance {
         release,
         node_id: NODE_ID.into(),
         created_at_ms: minutes_ago(),
-        cause: Some(Cause { index: 7, reason: "deploy v3".into() }),
+        cause: Some(Cause { index: 7, reason: "deploy v3".into(), stated_reasons: None }),
         observed: Some(observed),
         ..Instance::default()
     }
@@ -91,7 +91,7 @@ pub fn crashed() -> Observed {
     Observed {
         attempt: 4,
         phase: Phase::Backoff as i32,
-        last_exit: Some(Exit { exit: Some(exit::Exit::Code(3)) }),
+        last_exit: Some(Exit { exit: Some(exit::Exit::Code(3)), stated_reasons: None }),
         failures: 4,
         log_tail: vec!["reading config".into(), "no such database \x1b[2J".into()],
         ..Observed::default()

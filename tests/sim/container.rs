@@ -8,6 +8,7 @@ use nodectl_model::app::StopPolicy;
 use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::instance::Exit;
 use nodectl_model::project::Assignment;
+use nodectl_model::reason::{Message, Reason};
 use std::net::{IpAddr, Ipv4Addr};
 
 /// The behaviour of a release's program, set in its environment.
@@ -181,7 +182,7 @@ impl World {
         };
         match self.now >= container.answers_from && self.now >= container.sick_until {
             true => Answer::Well,
-            false => Answer::Failed("nothing listens".into()),
+            false => Answer::Failed(Message::new(Reason::PortClosed, "nothing listens")),
         }
     }
 

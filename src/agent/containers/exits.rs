@@ -1,7 +1,7 @@
 //! Describes the runtime's exits and start failures for an app's author.
 
 use nodectl_model::instance::Exit;
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::{Message, Reason};
 
 /// Follows `killed: `.
 const UNCONFIRMED: &str = "its exclusive lease expired: no server renewed it for 15 s";
@@ -10,9 +10,10 @@ pub(super) fn exit_of(exit: nodectl_runtime::Exit) -> Exit {
     match exit {
         nodectl_runtime::Exit::Code(code) => Exit::Code(code),
         nodectl_runtime::Exit::Signal { number } => Exit::Signal(number),
-        nodectl_runtime::Exit::OutOfMemory { limit_bytes: 0 } => {
-            Exit::Unhealthy(format!("{}; it was below its own limit", Reason::MemoryPressure))
-        }
+        nodectl_runtime::Exit::OutOfMemory { limit_bytes: 0 } => Exit::Unhealthy(Message::new(
+            Reason::MemoryPressure,
+            "memory pressure on its node; it was below its own limit",
+        )),
         nodectl_runtime::Exit::OutOfMemory { limit_bytes } => Exit::OutOfMemory { limit_bytes },
         nodectl_runtime::Exit::ShimLost => Exit::ShimLost,
         nodectl_runtime::Exit::Unconfirmed => Exit::Unhealthy(UNCONFIRMED.into()),

@@ -1,6 +1,7 @@
 //! Finds the ports that a container listens on, to check a port without connecting and to explain a refusal.
 
-use nodectl_model::reason::LISTENERS_SEPARATOR;
+use crate::check::ConnectError;
+use nodectl_model::reason::{Message, Reason};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -20,9 +21,9 @@ const LISTENING: &str = "0A";
 pub(super) struct Listeners(Mutex<Option<(Instant, BTreeSet<SocketAddr>)>>);
 
 impl Listeners {
-    /// The text to append to a failure on `port`; empty if nothing listens elsewhere either.
-    pub(super) async fn describe(&self, pid: i32, port: u16) -> String {
-        describe(&self.sockets(pid).await, port)
+    /// The message for the closed `port`, which names the addresses on which the app listens instead.
+    pub(super) async fn explain(&self, error: &ConnectError, pid: i32, port: u16) -> Message {
+        explain(error, &self.sockets(pid).await, port)
     }
 
     /// Whether it listens on `port`, and not only on loopback.
@@ -52,8 +53,9 @@ impl Listeners {
     }
 }
 
-fn describe(sockets: &BTreeSet<SocketAddr>, port: u16) -> String {
+fn explain(error: &ConnectError, sockets: &BTreeSet<SocketAddr>, port: u16) -> Message {
     let mut names: Vec<String> = Vec::new();
+    let mut reachable = Vec::new();
     for socket in sockets {
         let name = match socket.ip().is_loopback() {
             true => format!("{socket} (loopback only)"),
@@ -63,10 +65,17 @@ fn describe(sockets: &BTreeSet<SocketAddr>, port: u16) -> String {
         };
         if !names.contains(&name) && names.len() < SHOWN_MAX {
             names.push(name);
+            reachable.extend((!socket.ip().is_loopback()).then_some(socket.port()));
         }
     }
 
-    if names.is_empty() { String::new() } else { format!("{LISTENERS_SEPARATOR}{}", names.join(", ")) }
+    if names.is_empty() {
+        return Message::new(Reason::PortClosed, error.to_string());
+    }
+    let text = format!("{error}, but the app listens on {}", names.join(", "));
+    let mut message = Message::new(Reason::PortClosed, text).with(Reason::ListensElsewhere);
+    message.reasons.only_port = reachable.first().copied().filter(|_| reachable.len() == 1);
+    message.with_if(!reachable.is_empty(), Reason::OtherPortReachable)
 }
 
 /// The kernel lists the listening sockets first.

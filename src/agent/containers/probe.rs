@@ -7,7 +7,7 @@ use nodectl_model::app::front_page::{FrontPage, PageOutcome, PageReply, REQUEST_
 use nodectl_model::app::{Check, Health};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
-use nodectl_model::reason::PORT_OPEN;
+use nodectl_model::reason::Reason;
 use nodectl_runtime::{ExecSpec, State};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -49,7 +49,8 @@ impl Host {
         match answer {
             Answer::Unwell(reason) if is_waived() => Answer::Degraded(reason),
             Answer::Failed(reason) if is_command && self.listens_with_a_volume(id, attempt).await => {
-                let reason = format!("{PORT_OPEN}{reason}");
+                let reason =
+                    reason.reworded(format!("its port is open, but {reason}")).with(Reason::PortOpen);
                 if is_waived() { Answer::Degraded(reason) } else { Answer::Failed(reason) }
             }
             answer => answer,
@@ -95,7 +96,9 @@ impl Host {
                 let given = secrets.and_then(|secrets| secrets.of(instance)).unwrap_or_default();
                 let spec = ExecSpec { command: with_secrets(command, &given), ..ExecSpec::default() };
                 let answer = match check::command(&watched.container, spec, timeout).await {
-                    Answer::Failed(reason) => Answer::Failed(hide(vec![reason], &given).concat()),
+                    Answer::Failed(reason) => {
+                        Answer::Failed(reason.reworded(hide(vec![reason.to_string()], &given).concat()))
+                    }
                     answer => answer,
                 };
                 match address.filter(|_| health.target.port.is_some() && answer.serves()) {
@@ -118,7 +121,7 @@ impl Host {
         let answer = match (answer, self.get(instance, attempt), address) {
             (Err(error @ check::ConnectError::NoListener { .. }), Some(watched), Some(address)) => {
                 let (pid, port) = (watched.container.pid(), address.port());
-                let reason = error.to_string() + &watched.listeners.describe(pid, port).await;
+                let reason = watched.listeners.explain(&error, pid, port).await;
 
                 // The command has passed, and a server is up: the port is one that it does not use.
                 let is_command = matches!(health.check, Check::Command { .. });

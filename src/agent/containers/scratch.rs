@@ -278,7 +278,7 @@ async fn wait_until_healthy(
             | Answer::Busy(reason) => reason,
         };
         if began.elapsed() >= health.start_time_limit() {
-            return Err(Unhealthy { grace: health.start_time_limit(), reason });
+            return Err(Unhealthy { grace: health.start_time_limit(), reason: reason.text });
         }
 
         // Often at first, so that a quick start is timed well.

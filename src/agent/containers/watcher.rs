@@ -64,7 +64,7 @@ impl Host {
             let exit = exit_of(container.wait().await);
             restraint.resume(&container);
             host.keep_layer_of(&container, &restraint).await;
-            let exit = restraint.lock().stop_reason.clone().map_or(exit, Exit::Unhealthy);
+            let exit = restraint.lock().stop_reason.clone().map_or(exit, |text| Exit::Unhealthy(text.into()));
             let log_tail = host.last_words_of(&container);
             let exit = withheld.judge_exit(exit, container.mounts());
             remove(&container).await;

@@ -12,7 +12,7 @@ use nodectl_base::clock;
 use nodectl_model::app::front_page::FrontPage;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::routes::counted::Unanswered;
 use nodectl_runtime::network::incoming::Incoming;
 use std::net::SocketAddr;
@@ -114,7 +114,8 @@ impl<G: Gate, C: Containers> HangCheck<G, C> {
                 _ = request => checked = Some(silence),
                 is_hung = is_hung => if is_hung {
                     let seconds = (self.timing.request_timeout + began.elapsed()).as_secs();
-                    return Answer::Failed(format!("{}: it answered no request for {seconds} s", Reason::Hung));
+                    let text = format!("not responding: it answered no request for {seconds} s");
+                    return Answer::Failed(Message::new(Reason::Hung, text));
                 }
             }
             report(Seen::AwaitsExec(false));

@@ -8,7 +8,6 @@ use crate::{Answer, Containers};
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignments;
-use nodectl_model::reason::Reason;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,8 +54,7 @@ async fn until_served(
 ) {
     let Some(address) = probe.address else { return };
     let report_outcome = |outcome: PageOutcome| {
-        let reason = if outcome.is_starting() { Reason::PageStarting } else { Reason::PageFails };
-        report(Seen::Probed(Answer::Unwell(format!("{reason}: {}", page.describe(outcome)))));
+        report(Seen::Probed(Answer::Unwell(page.waiting_message(outcome))));
     };
 
     let mut outcome = PageOutcome::Silent;

@@ -174,7 +174,7 @@ impl Run {
             node: task.node(),
             desired: Desired::Run,
             created_at: Timestamp::from_unix_ms(task.created_at_ms),
-            cause: Cause { index: 0, reason: String::new() },
+            cause: Cause { index: 0, reason: "".into() },
             superseded: false,
             awaited_page: None,
             checks_hangs: false,

@@ -173,7 +173,7 @@ async fn instance_that_listens_early_outlasts_its_grace_and_is_ready_below_500()
     for seen in reports.into_inner().unwrap() {
         story.later(Duration::from_secs(20));
         story.see(seen);
-        states.push(if story.observed().ready { "ready".to_owned() } else { story.observed().message });
+        states.push(if story.observed().ready { "ready".to_owned() } else { story.observed().message.text });
     }
     states.dedup();
     assert_eq!(
@@ -220,12 +220,12 @@ async fn hung_instance_says_that_it_waits_for_an_exec() {
     story.see(Seen::Probed(Answer::Well));
     assert!(story.observed().ready);
     assert_eq!(
-        story.observed().message,
+        story.observed().message.text,
         "it does not respond, and is not restarted while a command of `nodectl exec` runs"
     );
 
     assert!(story.see(Seen::AwaitsExec(false)));
-    assert_eq!(story.observed().message, "");
+    assert_eq!(story.observed().message.text, "");
 }
 
 #[tokio::test]

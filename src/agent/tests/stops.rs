@@ -8,6 +8,7 @@ use nodectl_model::app::front_page::{FrontPage, PageOutcome};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::layer_files::KeptLayer;
 use nodectl_model::app::{Check, Health, StopPolicy};
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::routes::counted::Unanswered;
 use nodectl_runtime::network::incoming::Incoming;
 use std::net::{IpAddr, SocketAddr};
@@ -149,7 +150,7 @@ async fn streams_are_awaited_only_if_the_replacement_runs_beside_them() {
     let mut exclusive = ProcessSpec::default();
     exclusive.placement.exclusive = true;
     let mut in_place = Story::serving();
-    in_place.change(|instance| instance.cause.reason = "makes room for its successor".into());
+    in_place.change(|instance| instance.cause.reason = Message::new(Reason::MakesRoom, "in the way"));
     for story in [Story::new(exclusive), in_place] {
         assert_eq!(Fake::default().calls_in_stop(story).await, ["drain requests", "signal"]);
     }

@@ -2,6 +2,7 @@
 
 use super::*;
 use nodectl_model::app::uptest::{UptestResult, UptestSpec};
+use nodectl_model::reason::{Message, Reason};
 
 const RUN: Action = Action::RunUptests { instance: ID, attempt: 1 };
 
@@ -48,7 +49,8 @@ fn a_failed_uptest_ends_the_attempt_with_its_name_and_output() {
 
     story.exit(137);
     let seen = story.observed();
-    assert_eq!(seen.last_exit, Some(Exit::Unhealthy("uptest login exited with status 3".into())));
+    let failure = Message::new(Reason::UptestFailed, "uptest login exited with status 3");
+    assert_eq!(seen.last_exit, Some(Exit::Unhealthy(failure)));
     assert_eq!(seen.log_tail, ["a", "b"]);
 
     story.later(Duration::from_secs(1));

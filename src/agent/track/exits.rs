@@ -4,6 +4,7 @@ use super::{State, Track, UNASKED_SETTLES};
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::instance::{Exit, NOT_RESTARTED};
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::time::Timestamp;
 use std::time::Duration;
 
@@ -69,7 +70,11 @@ impl Track {
         self.ready_since = None;
         self.address = None;
         self.started_at = None;
-        self.message = if self.has_exited { NOT_RESTARTED.into() } else { String::new() };
+        self.message = if self.has_exited {
+            Message::new(Reason::NotRestarted, NOT_RESTARTED)
+        } else {
+            Message::default()
+        };
         self.last_exit = Some(exit);
         self.log_tail = log_tail;
     }
@@ -90,13 +95,13 @@ impl Track {
     pub(crate) fn follow_hold(&mut self, message: Option<&str>, now: Timestamp) {
         let is_idle = matches!(self.state, State::Idle { .. }) && !self.has_exited;
         let text = message.unwrap_or_default();
-        let is_current = self.is_held == message.is_some() && (!self.is_held || self.message == text);
+        let is_current = self.is_held == message.is_some() && (!self.is_held || self.message.text == text);
         if !is_idle || is_current {
             return;
         }
 
         self.is_held = message.is_some();
-        text.clone_into(&mut self.message);
+        self.message = text.into();
         self.state = State::Idle { not_before: now };
         self.forgive();
         self.step += 1;

@@ -10,6 +10,7 @@ use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::{Check, ProcessSpec};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::{Exit, NOT_RESTARTED, Observed, Phase};
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::time::Timestamp;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -93,7 +94,7 @@ pub struct Track {
     /// The failures since an attempt last booted, including its own. They decide the restart delay.
     failures_since_boot: u32,
     last_exit: Option<Exit>,
-    message: String,
+    message: Message,
     /// When a health check last set `message`.
     said_at: Option<Timestamp>,
     started_at: Option<Timestamp>,
@@ -107,7 +108,7 @@ pub struct Track {
     well: u32,
     /// Consecutive failures of the `liveness` check.
     dead: u32,
-    kill_reason: Option<String>,
+    kill_reason: Option<Message>,
     kill_sent: bool,
     uptests: Uptests,
     /// The output of the uptest that this attempt is killed for.
@@ -152,8 +153,8 @@ impl Track {
             last_exit: observed.last_exit.clone(),
             message: match (was_up, observed.has_exited()) {
                 (true, _) => "was not running when its node came up".into(),
-                (_, true) => NOT_RESTARTED.into(),
-                _ => String::new(),
+                (_, true) => Message::new(Reason::NotRestarted, NOT_RESTARTED),
+                _ => Message::default(),
             },
             said_at: None,
             started_at: None,
@@ -199,7 +200,7 @@ impl Track {
             ready_since: started_at.filter(|_| known && observed.ready),
             // An attempt that was up once stays proved, even if it is not ready now.
             proved: known && observed.phase == Phase::Running,
-            message: if known && observed.is_busy() { observed.message.clone() } else { String::new() },
+            message: if known && observed.is_busy() { observed.message.clone() } else { Message::default() },
             is_hearsay: true,
             has_exited: false,
             is_resuming: false,
@@ -248,6 +249,10 @@ impl Track {
         // Added as a report is sent, so they are no difference.
         current.portless_ip = observed.portless_ip;
         current.kept_layers.clone_from(&observed.kept_layers);
+        if current != *observed {
+            // Below level 8, the cluster has stored only the texts.
+            current.reduce_reasons_to_text();
+        }
         self.step = if current == *observed { observed.step } else { observed.step.saturating_add(1) };
     }
 
@@ -311,7 +316,7 @@ impl Track {
         if self.uptests != Uptests::Passed {
             self.uptests = Uptests::Unstarted;
         }
-        self.message.clear();
+        self.message = Message::default();
         self.step += 1;
     }
 
@@ -361,7 +366,7 @@ impl Track {
     }
 
     pub(crate) fn note(&mut self, message: String) {
-        self.message = message;
+        self.message = message.into();
     }
 
     pub fn finish(&mut self) {
@@ -438,14 +443,14 @@ impl Track {
         if process.is_some_and(|process| self.needs_uptests(process)) {
             self.await_uptests();
         } else {
-            self.become_ready(String::new(), now);
+            self.become_ready(Message::default(), now);
         }
 
         self.step += 1;
         None
     }
 
-    fn kill(&mut self, reason: String) {
+    fn kill(&mut self, reason: Message) {
         self.state = State::Killed;
         self.ready = false;
         self.message = reason.clone();
@@ -522,6 +527,6 @@ mod tests {
         track.see(Seen::Exited { exit: Exit::Code(0), log_tail: Vec::new() }, None, now);
 
         let Observed { phase, message, .. } = track.observed();
-        assert_eq!((phase, message.as_str()), (Phase::Stopped, "pre_stop exited with status 3"));
+        assert_eq!((phase, &*message), (Phase::Stopped, "pre_stop exited with status 3"));
     }
 }

@@ -3,9 +3,8 @@
 use super::super::Answer;
 use super::{SAID_FOR, State, Track, Uptests};
 use nodectl_model::app::ProcessSpec;
-use nodectl_model::app::front_page::PageOutcome;
 use nodectl_model::app::uptest::UptestResult;
-use nodectl_model::reason::{LISTENERS_SEPARATOR, Reason, awaits_page};
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::time::Timestamp;
 
 /// Liveness is more lenient than readiness. An instance leaves routing after `unhealthy` consecutive bad
@@ -35,18 +34,18 @@ impl Track {
         }
         if let Some(failure) = failure {
             self.uptest_output = Some(failure.output.lines().map(str::to_owned).collect());
-            return self.kill(failure.summary().unwrap_or_default());
+            return self.kill(Message::new(Reason::UptestFailed, failure.summary().unwrap_or_default()));
         }
         self.uptests = Uptests::Passed;
 
         // After a bad probe, the next good one makes it ready.
         if self.well > 0 {
-            self.become_ready(String::new(), now);
+            self.become_ready(Message::default(), now);
         }
     }
 
     /// `but` is the problem that a degraded instance reports, or empty.
-    pub(super) fn become_ready(&mut self, but: String, now: Timestamp) {
+    pub(super) fn become_ready(&mut self, but: Message, now: Timestamp) {
         self.proved = true;
         (self.unwell, self.failed) = (0, 0);
         self.message = but;
@@ -57,32 +56,34 @@ impl Track {
     }
 
     /// The message, and the reason if a hung instance is spared. An alert looks for that.
-    pub(super) fn reported_message(&self) -> String {
+    pub(super) fn reported_message(&self) -> Message {
         if !self.awaits_exec || self.state != State::Up {
             return self.message.clone();
         }
         let separator = if self.message.is_empty() { "" } else { "; " };
-        format!("{}{separator}{}", self.message, Reason::AwaitsExec)
+        let note = "it does not respond, and is not restarted while a command of `nodectl exec` runs";
+        self.message.reworded(format!("{}{separator}{note}", self.message)).with(Reason::AwaitsExec)
     }
 
     /// Sets the message, rate-limited: check output may differ every time, and each change is replicated.
-    fn set_message(&mut self, reason: &str, now: Timestamp) {
+    fn set_message(&mut self, reason: &Message, now: Timestamp) {
         let is_fresh = self.said_at.is_some_and(|at| now.since(at) < SAID_FOR);
         // The user is waiting to learn of a wrong port.
-        let is_urgent = reason.contains(LISTENERS_SEPARATOR) && !self.message.contains(LISTENERS_SEPARATOR);
-        let has_begun_to_serve =
-            awaits_page(reason) && (!awaits_page(&self.message) || PageOutcome::Silent.is_in(&self.message));
-        if self.message != reason && (self.message.is_empty() || is_urgent || has_begun_to_serve || !is_fresh)
+        let is_urgent = reason.has(Reason::ListensElsewhere) && !self.message.has(Reason::ListensElsewhere);
+        let has_begun_to_serve = reason.reasons.awaits_page()
+            && (!self.message.reasons.awaits_page() || self.message.has(Reason::PageSilent));
+        if self.message != *reason
+            && (self.message.is_empty() || is_urgent || has_begun_to_serve || !is_fresh)
         {
             reason.clone_into(&mut self.message);
             self.said_at = Some(now);
         }
     }
 
-    fn leave_routing(&mut self, reason: &str, now: Timestamp) {
-        // Routing depends on whether the message says "busy", so that change is never delayed.
-        if self.ready || Reason::Busy.is_in(&self.message) != Reason::Busy.is_in(reason) {
-            self.message.clear();
+    fn leave_routing(&mut self, reason: &Message, now: Timestamp) {
+        // Routing depends on whether it is busy, so that change is never delayed.
+        if self.ready || self.message.has(Reason::Busy) != reason.has(Reason::Busy) {
+            self.message = Message::default();
         }
         self.ready = false;
         self.well = 0;
@@ -96,7 +97,7 @@ impl Track {
         }
         let Some(process) = process else { return };
 
-        let is_busy = answer.is_timeout() && (self.ready || Reason::Busy.is_in(&self.message));
+        let is_busy = answer.is_timeout() && (self.ready || self.message.has(Reason::Busy));
         let (reason, is_failure) = match answer {
             Answer::Well | Answer::Degraded(_) if self.needs_uptests(process) => return self.await_uptests(),
             Answer::Well | Answer::Degraded(_)
@@ -104,7 +105,7 @@ impl Track {
             {
                 return;
             }
-            Answer::Well => return self.become_ready(String::new(), now),
+            Answer::Well => return self.become_ready(Message::default(), now),
             Answer::Degraded(reason) => return self.become_ready(reason, now),
             Answer::Maintenance(reason) => {
                 // The instance asked for this, so leave routing now. It is up, so its grace period ends.
@@ -123,9 +124,9 @@ impl Track {
             let waited = self.started_at.map(|at| now.since(at)).unwrap_or_default();
             let limit = process.health.start_time_limit();
             // The leader ends the wait for a page, because only it can ask the old release.
-            if waited >= limit && !awaits_page(&reason) {
-                let reason = format!("{} {} s: {reason}", Reason::NotHealthyInTime, limit.as_secs());
-                self.kill(reason);
+            if waited >= limit && !reason.reasons.awaits_page() {
+                let text = format!("not healthy within {} s: {reason}", limit.as_secs());
+                self.kill(reason.reworded(text).with(Reason::NotHealthyInTime));
             } else {
                 self.set_message(&reason, now);
             }
@@ -136,13 +137,17 @@ impl Track {
         self.unwell = self.unwell.saturating_add(1);
         self.failed = if is_failure { self.failed.saturating_add(1) } else { 0 };
         if self.unwell >= process.health.unhealthy {
-            let message = if is_busy { format!("{}: {reason}", Reason::Busy) } else { reason.clone() };
+            let message = match is_busy {
+                true => reason.reworded(format!("busy or stuck: {reason}")).with(Reason::Busy),
+                false => reason.clone(),
+            };
             self.leave_routing(&message, now);
         }
 
         let is_spent = self.failed >= process.health.unhealthy.saturating_mul(LIVENESS_FACTOR);
         if is_spent && process.liveness.is_none() {
-            self.kill(format!("not healthy: its check failed {} times in a row: {reason}", self.failed));
+            let text = format!("not healthy: its check failed {} times in a row: {reason}", self.failed);
+            self.kill(reason.reworded(text));
         }
     }
 
@@ -154,7 +159,7 @@ impl Track {
 
     pub(super) fn lives(&mut self, answer: Answer, process: Option<&ProcessSpec>) {
         if let Answer::Failed(reason) = &answer
-            && Reason::Hung.is_in(reason)
+            && reason.has(Reason::Hung)
             && self.state == State::Up
         {
             return self.kill(reason.clone());
@@ -171,7 +176,8 @@ impl Track {
         };
         self.dead = self.dead.saturating_add(1);
         if self.state == State::Up && self.dead >= liveness.unhealthy {
-            self.kill(format!("not alive: its liveness check failed {} times in a row: {reason}", self.dead));
+            let text = format!("not alive: its liveness check failed {} times in a row: {reason}", self.dead);
+            self.kill(reason.reworded(text));
         }
     }
 }

@@ -551,7 +551,8 @@ fn content_hash_is_stable_and_covers_every_input() {
 #[tokio::test]
 async fn deploy_of_the_same_release_restarts_only_an_instance_that_has_failed_for_good() {
     use nodectl_model::command::{Action, Report};
-    use nodectl_model::instance::{NOT_RESTARTED, Observed, Phase};
+    use nodectl_model::instance::{Observed, Phase};
+    use nodectl_model::reason::{Message, Reason};
 
     const MANIFEST: &str = "app = 'shop'\n[process.web]\ncount = 2\nrestart = 'no'";
     let world = World::new().await;
@@ -562,7 +563,7 @@ async fn deploy_of_the_same_release_restarts_only_an_instance_that_has_failed_fo
         step: failed.observed.step + 1,
         phase: Phase::Backoff,
         ready: false,
-        message: NOT_RESTARTED.into(),
+        message: Message::new(Reason::NotRestarted, "it stays down"),
         failures: 1,
         ..failed.observed.clone()
     };

@@ -200,7 +200,7 @@ impl World {
             step: instance.observed.step + 1,
             phase,
             ready,
-            message: message.into(),
+            message: nodectl_model::reason::Message::decode(nodectl_model::reason::Topic::Health, message),
             address: Some(([10, 0, 0, 1], 80).into()),
             ..Observed::default()
         };

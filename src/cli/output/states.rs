@@ -91,7 +91,7 @@ pub fn instance_state(instance: &v1::Instance) -> (&'static str, Tone) {
 
 /// Whether the instance has ended, and its restart policy leaves it so.
 pub fn has_exited(observed: &v1::Observed) -> bool {
-    observed.message == nodectl_model::instance::NOT_RESTARTED
+    observed.reasons().has(nodectl_model::reason::Reason::NotRestarted)
 }
 
 /// Details beyond an instance's state: its message, last exit and next retry.

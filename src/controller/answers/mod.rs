@@ -28,7 +28,7 @@ use nodectl_model::app::{Deployment, Release};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Change, ChangeKind, Expect};
 use nodectl_model::ids::{AppKey, InstanceId, ProcessName};
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::{crash_loop_revert, needs_evidence};
 use std::collections::BTreeSet;
@@ -266,11 +266,14 @@ fn keep(
     waived: Option<&ProcessName>,
 ) -> Option<ChangeKind> {
     let app = &deployment.app;
-    let is_news = waived.is_some() || !Reason::Kept.is_in(&deployment.warning);
+    let is_news = waived.is_some() || !deployment.warning.has(Reason::Kept);
     is_news.then(|| ChangeKind::Warn {
         app: app.clone(),
         deployment: deployment.id,
-        warning: format!("{} {fault}, because {cause}; see `nodectl why {app}`", Reason::Kept),
+        warning: Message::new(
+            Reason::Kept,
+            format!("kept although {fault}, because {cause}; see `nodectl why {app}`"),
+        ),
         waived: waived.cloned(),
     })
 }

@@ -58,7 +58,7 @@ pub(super) fn decide(
         app: deployment.app.clone(),
         deployment: deployment.id,
         status: DeploymentStatus::Reverted,
-        message: describe_crashes(state, instance),
+        message: describe_crashes(state, instance).into(),
     })
 }
 

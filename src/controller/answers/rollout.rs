@@ -8,7 +8,7 @@ use nodectl_model::app::{AppSpec, Deployment, DeploymentStatus, Stage};
 use nodectl_model::command::ChangeKind;
 use nodectl_model::ids::{DeploymentId, InstanceId};
 use nodectl_model::instance::{Desired, Instance};
-use nodectl_model::reason::{Reason, awaits_page};
+use nodectl_model::reason::Reason;
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::{on_node, quote_log};
 use std::collections::BTreeMap;
@@ -78,7 +78,7 @@ fn is_waiting(deployment: &Deployment, instance: &Instance) -> bool {
     instance.release == deployment.release
         && instance.desired == Desired::Run
         && instance.awaited_page.is_some()
-        && awaits_page(&instance.observed.message)
+        && instance.observed.message.reasons.awaits_page()
 }
 
 /// How long the instance may go on answering as it does. `None` while it is starting, which the deadline limits.
@@ -87,14 +87,14 @@ fn patience(state: &ClusterState, deployment: &Deployment, instance: &Instance) 
         return Some(MAINTENANCE_MIN);
     }
     let process = state.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)?;
-    Reason::PageFails.is_in(&instance.observed.message).then(|| process.health.grace.min(ERRORS_MAX))
+    instance.observed.message.has(Reason::PageFails).then(|| process.health.grace.min(ERRORS_MAX))
 }
 
 /// Whether a change of only variables has made the instance answer 503, and no old one is left to serve instead.
 fn is_in_maintenance(state: &ClusterState, deployment: &Deployment, instance: &Instance) -> bool {
     let app = &deployment.app;
     let is_old = |it: &Instance| it.release != instance.release && it.process == instance.process;
-    if !UNAVAILABLE.is_in(&instance.observed.message)
+    if !instance.observed.message.has(Reason::PageUnavailable)
         || state.instances_of(app).any(|it| is_old(it) && it.desired == Desired::Run)
     {
         return false;
@@ -147,7 +147,7 @@ pub(super) fn decide(
         return Some(ChangeKind::Warn {
             app,
             deployment: deployment.id,
-            warning,
+            warning: warning.into(),
             waived: Some(process.clone()),
         });
     }
@@ -170,6 +170,11 @@ pub(super) fn decide(
         migration_advice(&release.spec),
         quote_log(&instance.observed.log_tail)
     );
-    let has_failed = stalled.has_failed && Reason::PageFails.is_in(&instance.observed.message);
-    has_failed.then_some(ChangeKind::EndDeployment { app, deployment: deployment.id, status, message })
+    let has_failed = stalled.has_failed && instance.observed.message.has(Reason::PageFails);
+    has_failed.then_some(ChangeKind::EndDeployment {
+        app,
+        deployment: deployment.id,
+        status,
+        message: message.into(),
+    })
 }

@@ -7,6 +7,7 @@ use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::{AppSpec, DeploymentStatus, Release};
 use nodectl_model::ids::{InstanceId, ReleaseNumber};
 use nodectl_model::instance::Phase;
+use nodectl_model::reason::{Message, Reason, Topic};
 use nodectl_model::resources::Resources;
 use nodectl_scheduler::testing::{World, key};
 
@@ -77,7 +78,7 @@ fn errors_fail_a_rollout_unless_the_old_release_fails_too() {
         let id = world.state.instances().find(|it| it.awaited_page.is_some()).unwrap().id;
         world.report(id, |seen| {
             seen.phase = Phase::Starting;
-            seen.message = message.into();
+            seen.message = Message::decode(Topic::Health, message);
         });
 
         let mut waits = rollout::Waits::default();
@@ -228,12 +229,14 @@ fn loading_instance_gets_requests_only_if_no_other_can_take_them() {
     world.report(ids[1], |seen| {
         seen.phase = Phase::Starting;
         seen.address = "10.209.0.9:80".parse().ok();
-        seen.message = "still starting: GET / has no response".into();
+        seen.message = Message::decode(Topic::Health, "still starting: GET / has no response");
     });
     assert_eq!(routed(&world), [1]);
     world.make_unready(ids[0], "nothing listens");
     assert_eq!(routed(&world), [2]);
-    world.report(ids[1], |seen| seen.message = "still starting: GET / answered 503".into());
+    world.report(ids[1], |seen| {
+        seen.message = Message::decode(Topic::Health, "still starting: GET / answered 503")
+    });
     assert!(routed(&world).is_empty());
 }
 
@@ -244,7 +247,7 @@ fn stall(world: &mut World, message: &str) -> rollout::Stalled {
         world.apply(&world.plan());
     }
     let id = world.state.instances().find(|it| it.awaited_page.is_some()).unwrap().id;
-    world.report(id, |seen| seen.message = message.into());
+    world.report(id, |seen| seen.message = Message::decode(Topic::Health, message));
 
     let mut waits = rollout::Waits::default();
     waits.find_stalled(&world.state, world.now);
@@ -258,6 +261,20 @@ fn slow_old_release_does_not_excuse_errors() {
     let stalled = stall(&mut world, "its front page fails: GET / answered 500");
     let change = rollout::decide(&world.state, &deployment(&world), stalled, Some(PageOutcome::Silent), None);
     assert!(matches!(change, Some(ChangeKind::EndDeployment { .. })), "{change:?}");
+}
+
+#[test]
+fn warm_up_renews_the_deadline_by_its_reason_and_not_by_its_wording() {
+    for (message, seconds_left) in [
+        (Message::new(Reason::PageStarting, "warming up"), 300),
+        (Message::from("still starting: GET / answered 503"), 20),
+    ] {
+        let mut world = deploying("count = 4");
+        let stalled = stall(&mut world, "still starting: GET / answered 503");
+        world.report(stalled.instance, |seen| seen.message = message.clone());
+        world.make_ready(stalled.instance);
+        assert_eq!(deployment(&world).deadline_at.since(world.now).as_secs(), seconds_left, "{message}");
+    }
 }
 
 #[test]
@@ -290,7 +307,7 @@ async fn release_that_has_written_to_its_volume_is_kept() {
         apply(&mut world, change);
 
         let ended = deployment(&world);
-        assert_eq!((ended.status, Reason::Kept.is_in(&ended.warning)), (status, is_kept), "{is_written:?}");
+        assert_eq!((ended.status, ended.warning.has(Reason::Kept)), (status, is_kept), "{is_written:?}");
     }
 }
 
@@ -325,7 +342,8 @@ async fn release_that_responds_but_fails_its_own_check_is_kept_only_on_a_volume_
         let id = world.state.instances().find(|it| it.release.0 == 2).unwrap().id;
         world.report(id, |seen| {
             seen.phase = Phase::Backoff;
-            seen.last_exit = Some(nodectl_model::instance::Exit::Unhealthy(reason.into()));
+            seen.last_exit =
+                Some(nodectl_model::instance::Exit::Unhealthy(Message::decode(Topic::Health, reason)));
         });
         world.apply(&world.plan());
 
@@ -416,7 +434,7 @@ fn maintenance_page_is_kept_if_only_variables_changed_and_no_old_instance_is_lef
             world.apply(&world.plan());
         }
         let id = world.state.instances().find(|it| it.awaited_page.is_some()).unwrap().id;
-        world.report(id, |seen| seen.message = message.into());
+        world.report(id, |seen| seen.message = Message::decode(Topic::Health, message));
 
         let mut waits = rollout::Waits::default();
         assert!(waits.find_stalled(&world.state, world.now).is_empty());

@@ -11,7 +11,7 @@ use nodectl_model::app::{AppSpec, Deployment, DeploymentStatus, Release, Strateg
 use nodectl_model::command::ChangeKind;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::Phase;
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::quote_log;
 use std::sync::Arc;
@@ -40,7 +40,8 @@ pub(super) fn unconfirmed(deployment: &Deployment, totals: RequestTotals) -> Opt
         warning: format!(
             "{}, but it is not reverted because no check confirms the fault; see `nodectl why {app}`",
             counts(totals)
-        ),
+        )
+        .into(),
         waived: None,
     })
 }
@@ -78,8 +79,7 @@ pub(super) fn decide_after_trial(
     }
 
     let message = format!(
-        "{}: {}, but v{previous} serves that page; {}{}",
-        Reason::RequestsFail,
+        "its requests failed after its rollout: {}, but v{previous} serves that page; {}{}",
         latest.describe(totals),
         advice(&latest.process),
         quote_log(&latest.reply.log_tail)
@@ -89,7 +89,7 @@ pub(super) fn decide_after_trial(
         app: deployment.app.clone(),
         deployment: deployment.id,
         status,
-        message,
+        message: Message::new(Reason::RequestsFail, message),
     })
 }
 

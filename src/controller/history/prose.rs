@@ -4,7 +4,7 @@
 use super::journal::CRASH;
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::event::{EventKind, Fact};
-use nodectl_model::reason::PORT_CLOSED;
+use nodectl_model::reason::{Reason, Reasons, Topic};
 
 /// `kind` is that of an event or of an observation.
 pub(super) fn fact_of(kind: &str, target: &str, text: &str) -> Fact {
@@ -48,7 +48,9 @@ fn scaling(text: &str) -> Option<Fact> {
 
 fn phase(text: &str) -> Option<Fact> {
     if text.starts_with("running, not ready") {
-        return Some(Fact::InstanceUnready { is_port_closed: text.contains(PORT_CLOSED) });
+        return Some(Fact::InstanceUnready {
+            is_port_closed: Reasons::decode(Topic::Health, text).has(Reason::PortClosed),
+        });
     }
     text.starts_with("ready").then_some(Fact::InstanceReady)
 }

@@ -373,9 +373,7 @@ impl Tracked {
 
         let is_oom = match exit {
             Exit::OutOfMemory { .. } => true,
-            Exit::Unhealthy(reason) => {
-                Reason::OutOfMemory.is_in(reason) || Reason::MemoryPressure.is_in(reason)
-            }
+            Exit::Unhealthy(reason) => reason.has(Reason::OutOfMemory) || reason.has(Reason::MemoryPressure),
             _ => false,
         };
         let kind = if is_oom { OOM_KILL } else { CRASH };

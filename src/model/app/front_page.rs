@@ -9,7 +9,7 @@ use crate::ClusterState;
 use crate::ids::{AppKey, ProcessName};
 use crate::manifest::protocol_of;
 use crate::project::routing::rules;
-use crate::reason::awaits_page;
+use crate::reason::{Message, Reason, Reasons};
 use crate::routes::Rule;
 use crate::routes::options::{Protocol, TlsMode};
 use crate::tenant::hosts::LOCALHOST;
@@ -86,6 +86,21 @@ impl FrontPage {
     /// `GET / answered 500`.
     pub fn describe(&self, outcome: PageOutcome) -> String {
         format!("GET {} {outcome}", self.path)
+    }
+
+    /// The message of a new instance that waits for this page.
+    pub fn waiting_message(&self, outcome: PageOutcome) -> Message {
+        let request = self.describe(outcome);
+        let mut message = match outcome.is_starting() {
+            true => Message::new(Reason::PageStarting, format!("still starting: {request}")),
+            false => Message::new(Reason::PageFails, format!("its front page fails: {request}")),
+        };
+        if let Some(status) = outcome.status() {
+            message = message.with_status(status);
+        }
+        message
+            .with_if(outcome == PageOutcome::Silent, Reason::PageSilent)
+            .with_if(outcome == UNAVAILABLE, Reason::PageUnavailable)
     }
 
     /// The page of a process. `None` if the process has a check of its own, or if no anonymous visitor can send it
@@ -175,11 +190,6 @@ impl PageOutcome {
         }
     }
 
-    /// Whether an instance's message says that it waits for its page, and that this was the latest outcome.
-    pub fn is_in(self, message: &str) -> bool {
-        awaits_page(message) && message.ends_with(&self.to_string())
-    }
-
     pub fn serves(self) -> bool {
         matches!(self, Self::Status(..500))
     }
@@ -221,9 +231,9 @@ pub fn migration_advice(spec: &AppSpec) -> &'static str {
     }
 }
 
-/// The way forward for a new instance whose `message` may be about a maintenance page. The rollout still waits.
-pub fn maintenance_advice(app: &str, process: &str, message: &str) -> Option<String> {
-    UNAVAILABLE.is_in(message).then(|| {
+/// The way forward for a new instance that may be showing a maintenance page. The rollout still waits.
+pub fn maintenance_advice(app: &str, process: &str, reasons: Reasons) -> Option<String> {
+    reasons.has(Reason::PageUnavailable).then(|| {
         format!(
             "if that is a maintenance page, turn this check off with `nodectl app set {process}.health.tcp=true --force -a {app}`"
         )
@@ -289,7 +299,8 @@ mod tests {
 
     #[test]
     fn way_forward_is_offered_only_for_a_503() {
-        let advice = |message| maintenance_advice("shop", "web", message);
+        let advice =
+            |text| maintenance_advice("shop", "web", Reasons::decode(crate::reason::Topic::Health, text));
         assert_eq!(
             advice("still starting: GET / answered 503").unwrap(),
             "if that is a maintenance page, turn this check off with `nodectl app set web.health.tcp=true --force -a shop`"

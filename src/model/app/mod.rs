@@ -35,6 +35,7 @@ pub use scheduling::priority;
 pub use scheduling::schedule;
 
 use super::ids::{AppKey, AppName, DeploymentId, Digest, InstanceId, ProcessName, ReleaseNumber};
+use super::reason::Message;
 use super::resources::Resources;
 use super::time::Timestamp;
 use canary::{Canary, Judgement, Split, Weights};
@@ -494,12 +495,12 @@ pub struct Deployment {
     pub changed_variables: BTreeSet<String>,
     pub baselines: front_page::Baselines,
     /// A problem that has not failed it, or empty.
-    pub warning: String,
+    pub warning: Message,
     pub started_at: Timestamp,
     pub deadline_at: Timestamp,
     pub finished_at: Option<Timestamp>,
     /// A human-readable reason why it ended; empty while it runs.
-    pub message: String,
+    pub message: Message,
     pub by: String,
     pub modified: u64,
 }

@@ -18,8 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) const KEY_PREFIX: &str = "uptest/";
-/// The start of the message of an attempt that was ended by a failed uptest.
-pub const FAILURE_PREFIX: &str = "uptest ";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(3600);
 /// Allows for the creation of the test container.
@@ -75,7 +73,7 @@ impl UptestResult {
     /// `uptest login exited with status 1`, if it failed.
     pub fn summary(&self) -> Option<String> {
         let kind = if self.name.starts_with('/') { "directory " } else { "" };
-        Some(format!("{FAILURE_PREFIX}{kind}{} {}", self.name, self.failure.as_ref()?))
+        Some(format!("uptest {kind}{} {}", self.name, self.failure.as_ref()?))
     }
 }
 

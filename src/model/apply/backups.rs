@@ -96,7 +96,7 @@ impl ClusterState {
             if self.nodes.get(&user.node).is_none_or(|node| node.status != NodeStatus::Up) {
                 self.forget(fx, user.id, &reason);
             } else if user.desired == Desired::Run {
-                self.stop_instance(fx, &user, &reason);
+                self.stop_instance(fx, &user, reason.as_str());
             }
         }
     }

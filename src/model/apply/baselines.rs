@@ -9,7 +9,7 @@ use crate::cluster::features::LEVEL_8;
 use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, ProcessName, ReleaseNumber};
 use crate::instance::Instance;
-use crate::reason::awaits_page;
+use crate::reason::Message;
 use crate::state::ClusterState;
 use std::sync::Arc;
 
@@ -62,7 +62,7 @@ impl ClusterState {
     /// Restarts the deadline when an instance that had to warm up becomes ready. Otherwise the warm-ups of all waves
     /// would add up, and fail a good release. `instance` still has its previous report.
     pub(super) fn renew_deadline(&mut self, fx: &Effects<'_>, instance: &Instance) {
-        if instance.awaited_page.is_none() || !awaits_page(&instance.observed.message) {
+        if instance.awaited_page.is_none() || !instance.observed.message.reasons.awaits_page() {
             return;
         }
         let Some(id) = self.app(&instance.app).and_then(|app| app.deployment) else { return };
@@ -82,7 +82,7 @@ impl ClusterState {
         fx: &mut Effects<'_>,
         key: &AppKey,
         id: DeploymentId,
-        warning: &str,
+        warning: &Message,
         waived: Option<&ProcessName>,
     ) {
         let Some(old) = self.deployments.get(&(key.clone(), id)) else {
@@ -91,7 +91,7 @@ impl ClusterState {
         };
 
         let mut deployment =
-            Deployment { warning: warning.to_owned(), modified: fx.index, ..Deployment::clone(old) };
+            Deployment { warning: warning.clone(), modified: fx.index, ..Deployment::clone(old) };
         if let Some(process) = waived {
             if deployment.baselines.remove(process).is_none() && self.feature_level >= LEVEL_8 {
                 self.waive_own_check(fx, &deployment, process);

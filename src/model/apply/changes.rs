@@ -11,7 +11,7 @@ use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, InstanceId, NodeId, ProcessName, ReleaseNumber};
 use crate::instance::{Cause, Desired, Instance, Observed, Phase};
 use crate::planted::{Bug, is_planted};
-use crate::reason::{PORT_CLOSED, Reason};
+use crate::reason::{Message, Reason};
 use crate::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -96,7 +96,7 @@ impl ClusterState {
                     fx.refused += 1;
                     return;
                 };
-                self.stop_instance(fx, &old, reason);
+                self.stop_instance(fx, &old, reason.clone());
                 if matches!(change.kind, ChangeKind::Evict { .. }) {
                     self.record_node_failure(fx, &old);
                 }
@@ -134,10 +134,11 @@ impl ClusterState {
         }
     }
 
-    pub(crate) fn stop_instance(&mut self, fx: &mut Effects<'_>, old: &Instance, reason: &str) {
+    pub(crate) fn stop_instance(&mut self, fx: &mut Effects<'_>, old: &Instance, reason: impl Into<Message>) {
+        let reason = reason.into();
         let mut instance = Instance::clone(old);
         instance.desired = Desired::Stop;
-        instance.cause = Cause { index: fx.index, reason: reason.to_owned() };
+        instance.cause = Cause { index: fx.index, reason: reason.clone() };
         instance.modified = fx.index;
 
         let event =
@@ -302,7 +303,7 @@ impl ClusterState {
         let over = instance.desired == Desired::Stop && seen.phase == Phase::Stopped;
         self.put_instance(instance);
         // The record holds the freed capacity until the plan that places the successor forgets it.
-        let holds_capacity = self.feature_level >= LEVEL_5 && Reason::MakesRoom.is_in(&old.cause.reason);
+        let holds_capacity = self.feature_level >= LEVEL_5 && old.cause.reason.has(Reason::MakesRoom);
         if over && !holds_capacity {
             self.forget(fx, old.id, &format!("stopped: {}", old.cause.reason));
         }
@@ -312,7 +313,7 @@ impl ClusterState {
 fn fact_of(seen: &Observed) -> Fact {
     match seen.phase {
         Phase::Running if seen.ready => Fact::InstanceReady,
-        Phase::Running => Fact::InstanceUnready { is_port_closed: seen.message.contains(PORT_CLOSED) },
+        Phase::Running => Fact::InstanceUnready { is_port_closed: seen.message.has(Reason::PortClosed) },
         _ => Fact::Other,
     }
 }

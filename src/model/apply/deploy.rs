@@ -11,7 +11,7 @@ use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
 use crate::instance::Desired;
 use crate::planted::{Bug, is_planted};
-use crate::reason::{LOG_SEPARATOR, Reason};
+use crate::reason::{LOG_SEPARATOR, Message, Reason};
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
@@ -199,7 +199,7 @@ impl ClusterState {
 
     /// Ends the deployment of an app that stays stopped, so that `start` runs the new release.
     fn end_stopped(&mut self, fx: &mut Effects<'_>, key: &AppKey, deployment: DeploymentId, message: &str) {
-        self.end_deployment(fx, key, deployment, DeploymentStatus::Done, message.to_owned());
+        self.end_deployment(fx, key, deployment, DeploymentStatus::Done, message.into());
         if let Some(app) = self.apps.get_mut(key) {
             Arc::make_mut(app).stopped = true;
         }
@@ -331,10 +331,11 @@ impl ClusterState {
         }
 
         let message = if app.target == Some(number) {
-            format!("{} by another deploy of v{number}", Reason::Superseded)
+            format!("superseded by another deploy of v{number}")
         } else {
-            format!("{} by v{number}", Reason::Superseded)
+            format!("superseded by v{number}")
         };
+        let message = Message::new(Reason::Superseded, message);
         self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, message);
 
         Ok(())
@@ -376,12 +377,12 @@ impl ClusterState {
             is_reverted_by_watch: false,
             changed_variables: start.changed_variables,
             baselines: spec.baselines.clone(),
-            warning: String::new(),
+            warning: Message::default(),
             shared: self.shared_before(&app),
             started_at: at,
             deadline_at: at.saturating_add(spec.deploy.deadline),
             finished_at: None,
-            message: String::new(),
+            message: Message::default(),
             by: fx.command.by.clone(),
             modified: fx.index,
         };
@@ -439,7 +440,7 @@ impl ClusterState {
         key: &AppKey,
         id: DeploymentId,
         status: DeploymentStatus,
-        message: String,
+        Message { text: message, reasons }: Message,
     ) {
         let Some(old) = self.deployments.get(&(key.clone(), id)).filter(|d| !d.status.is_over()) else {
             return;
@@ -467,7 +468,7 @@ impl ClusterState {
         if status == DeploymentStatus::Reverted && self.feature_level >= LEVEL_8 {
             self.finish_revert(fx, &deployment, &mut message);
         }
-        deployment.message = message.clone();
+        deployment.message = Message { text: message.clone(), reasons };
         deployment.modified = fx.index;
 
         if let Some(app) = self.apps.get(key) {
@@ -563,7 +564,7 @@ impl ClusterState {
         let Some(running) = app.deployment else {
             return Err(Rejection::Conflict(format!("app {key} is not being deployed")));
         };
-        let message = format!("cancelled by {}", fx.command.by);
+        let message = format!("cancelled by {}", fx.command.by).into();
         self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, message);
         Ok(Reply::Done)
     }

@@ -58,10 +58,10 @@ impl ClusterState {
             self.instances_of(key).filter(|it| it.process == *process && it.desired == Desired::Run);
         let running: Vec<_> = running.cloned().collect();
         for instance in running {
-            self.stop_instance(fx, &instance, &format!("it listens on port {port}"));
+            self.stop_instance(fx, &instance, format!("it listens on port {port}"));
         }
 
         let warning = format!("{process} ignores $PORT and listens on port {port}, so that is now its port");
-        self.record_warning(fx, key, deployment, &warning, None);
+        self.record_warning(fx, key, deployment, &warning.into(), None);
     }
 }

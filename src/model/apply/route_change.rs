@@ -11,7 +11,7 @@ use crate::command::{Action, Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
 use crate::instance::{Desired, Instance};
-use crate::reason::Reason;
+use crate::reason::{Message, Reason};
 use crate::state::ClusterState;
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ impl ClusterState {
                 ..Instance::clone(&instance)
             });
         }
-        self.end_deployment(fx, key, id, DeploymentStatus::Done, Reason::OnlyRoutes.to_string());
+        let message = Message::new(Reason::OnlyRoutes, "only the routes changed, so nothing was restarted");
+        self.end_deployment(fx, key, id, DeploymentStatus::Done, message);
     }
 
     /// Replaces the routes of the release that the deploy command is based on.

@@ -15,7 +15,7 @@ use crate::cluster::features::{LEVEL_3, LEVEL_7, LEVEL_8};
 use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, ReleaseNumber};
 use crate::instance::Desired;
-use crate::reason::{LOG_SEPARATOR, Reason};
+use crate::reason::{LOG_SEPARATOR, Message, Reason};
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
@@ -125,7 +125,7 @@ impl ClusterState {
         })
     }
 
-    pub(crate) fn revert_watched(&mut self, fx: &mut Effects<'_>, key: &AppKey, reason: &str) {
+    pub(crate) fn revert_watched(&mut self, fx: &mut Effects<'_>, key: &AppKey, reason: &Message) {
         let watched = self.watched_deployment(key).map(|deployment| Deployment::clone(deployment));
         let Some((mut app, mut deployment)) = watched.and_then(|it| Some((self.reverted_app(&it)?, it)))
         else {
@@ -141,11 +141,13 @@ impl ClusterState {
         }
         let notes = if remarks.is_empty() { String::new() } else { format!(" ({})", remarks.join("; ")) };
         deployment.status = DeploymentStatus::Reverted;
-        deployment.message = match reason.split_once(": ").filter(|_| Reason::RequestsFail.is_in(reason)) {
-            Some((summary, details)) => format!("{summary}{notes}: {details}"),
-            None => format!("it crashed repeatedly after its rollout{notes}: {reason}"),
+        deployment.message = if reason.has(Reason::RequestsFail) {
+            let (summary, details) = reason.split_at(reason.find(": ").unwrap_or(reason.len()));
+            reason.reworded(format!("{summary}{notes}{details}"))
+        } else {
+            format!("it crashed repeatedly after its rollout{notes}: {reason}").into()
         };
-        deployment.warning.clear();
+        deployment.warning = Message::default();
         deployment.modified = fx.index;
 
         let text = format!("deployment of v{} reverted: {}", deployment.release, deployment.message);

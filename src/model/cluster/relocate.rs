@@ -7,17 +7,16 @@ use crate::command::{Change, ChangeKind, Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{InstanceId, NodeId};
 use crate::instance::{Desired, Instance};
+use crate::reason::{Message, Reason};
 use crate::state::ClusterState;
 use std::sync::Arc;
 
 impl Instance {
     /// Whether this is the successor of a moved instance.
     pub fn is_rebalancing(&self, old: &Instance) -> bool {
-        old.superseded && self.slot == old.slot && self.cause.reason.starts_with(REBALANCED)
+        old.superseded && self.slot == old.slot && self.cause.reason.has(Reason::Rebalanced)
     }
 }
-
-const REBALANCED: &str = "rebalanced from";
 
 impl ClusterState {
     pub(super) fn move_instance(
@@ -41,7 +40,10 @@ impl ClusterState {
             release: old.release,
             generation: old.generation,
             node: to,
-            reason: format!("{REBALANCED} {}", self.cloned_node(old.node)?.name),
+            reason: Message::new(
+                Reason::Rebalanced,
+                format!("rebalanced from {}", self.cloned_node(old.node)?.name),
+            ),
         };
 
         // Superseding it frees its slot for the successor.

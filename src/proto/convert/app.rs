@@ -1,6 +1,7 @@
 //! Protobuf conversions for apps, releases, process specifications and deployments.
 
 use super::front_page::{baselines_from_wire, baselines_to_wire};
+use super::reason::{message_from_wire, reasons_to_wire};
 use super::secret::{refs_from_wire, refs_to_wire};
 use super::trial::{weights_from_wire, weights_to_wire};
 use super::{
@@ -16,6 +17,7 @@ use nodectl_model::app::{
     ProbeTarget, ProcessSpec, Release, RouteSpec, Share, StopPolicy, Strategy, TcpSpec, UserNamespace,
 };
 use nodectl_model::ids::{AppName, DeploymentId, InstanceId, ProcessName, ReleaseNumber};
+use nodectl_model::reason::Topic;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -489,7 +491,8 @@ impl From<&Deployment> for v1::Deployment {
             started_at_ms: ms(deployment.started_at),
             deadline_at_ms: ms(deployment.deadline_at),
             finished_at_ms: deployment.finished_at.map(ms),
-            message: deployment.message.clone(),
+            message: deployment.message.to_string(),
+            stated_reasons: reasons_to_wire(Topic::Deployment, &deployment.message),
             by: deployment.by.clone(),
             modified: deployment.modified,
             stage: v1::Stage::from(deployment.stage).into(),
@@ -502,7 +505,8 @@ impl From<&Deployment> for v1::Deployment {
             watch_ms: millis(deployment.watch),
             changed_variables: deployment.changed_variables.iter().cloned().collect(),
             baselines: baselines_to_wire(&deployment.baselines),
-            warning: deployment.warning.clone(),
+            warning: deployment.warning.to_string(),
+            stated_warning_reasons: reasons_to_wire(Topic::Deployment, &deployment.warning),
             config_change: deployment.config_change,
             skips_command: deployment.skips_command,
             keeps_secrets: deployment.keeps_secrets,
@@ -523,7 +527,7 @@ impl TryFrom<v1::Deployment> for Deployment {
             started_at: timestamp(deployment.started_at_ms),
             deadline_at: timestamp(deployment.deadline_at_ms),
             finished_at: deployment.finished_at_ms.map(timestamp),
-            message: deployment.message,
+            message: message_from_wire(Topic::Deployment, deployment.message, deployment.stated_reasons),
             by: deployment.by,
             modified: deployment.modified,
             stage: known::<v1::Stage>(deployment.stage, "stage")?.into(),
@@ -540,7 +544,11 @@ impl TryFrom<v1::Deployment> for Deployment {
             watch: Duration::from_millis(deployment.watch_ms),
             changed_variables: deployment.changed_variables.into_iter().collect(),
             baselines: baselines_from_wire(deployment.baselines)?,
-            warning: deployment.warning,
+            warning: message_from_wire(
+                Topic::Deployment,
+                deployment.warning,
+                deployment.stated_warning_reasons,
+            ),
             config_change: deployment.config_change,
             skips_command: deployment.skips_command,
             keeps_secrets: deployment.keeps_secrets,

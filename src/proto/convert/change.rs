@@ -1,10 +1,12 @@
 //! Protobuf conversions for the scheduler's changes, and for the versions that they expect.
 
+use super::reason::{message_from_wire, reasons_to_wire};
 use super::scheduling::{preempt_from_wire, preempt_to_wire};
 use super::{Error, Within, known, list, name, narrow, node_id, required};
 use crate::v1;
 use nodectl_model::command::{Change, ChangeKind, Expect};
 use nodectl_model::ids::{AppKey, DeploymentId, InstanceId, ProcessName, ReleaseNumber};
+use nodectl_model::reason::{Message, Topic};
 
 impl From<&Change> for v1::Change {
     fn from(change: &Change) -> Self {
@@ -26,6 +28,11 @@ impl TryFrom<v1::Change> for Change {
 fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
     use v1::change::Kind;
 
+    let stop = |instance: &InstanceId, reason: &Message| v1::StopInstance {
+        instance: instance.0,
+        reason: reason.to_string(),
+        stated_reasons: reasons_to_wire(Topic::Cause, reason),
+    };
     match kind {
         ChangeKind::Place { app, process, slot, release, generation, node, reason } => {
             Kind::Place(v1::Place {
@@ -35,15 +42,12 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
                 release: release.0,
                 generation: *generation,
                 node_id: node.to_string(),
-                reason: reason.clone(),
+                reason: reason.to_string(),
+                stated_reasons: reasons_to_wire(Topic::Cause, reason),
             })
         }
-        ChangeKind::Stop { instance, reason } => {
-            Kind::Stop(v1::StopInstance { instance: instance.0, reason: reason.clone() })
-        }
-        ChangeKind::Evict { instance, reason } => {
-            Kind::Evict(v1::StopInstance { instance: instance.0, reason: reason.clone() })
-        }
+        ChangeKind::Stop { instance, reason } => Kind::Stop(stop(instance, reason)),
+        ChangeKind::Evict { instance, reason } => Kind::Evict(stop(instance, reason)),
         ChangeKind::Preempt { instance, by } => Kind::Preempt(preempt_to_wire(*instance, by)),
         ChangeKind::OpenPeriods { app, open } => {
             Kind::OpenPeriods(v1::OpenPeriods { app: Some(app.into()), open: open.iter().cloned().collect() })
@@ -56,7 +60,8 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
                 app: Some(app.into()),
                 deployment: deployment.0,
                 status: v1::DeploymentStatus::from(*status).into(),
-                message: message.clone(),
+                message: message.to_string(),
+                stated_reasons: reasons_to_wire(Topic::Deployment, message),
             })
         }
         ChangeKind::ForgetApp { app } => Kind::ForgetApp(v1::ForgetApp { app: Some(app.into()) }),
@@ -73,7 +78,8 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
         ChangeKind::Warn { app, deployment, warning, waived } => Kind::Warn(v1::DeploymentWarning {
             app: Some(app.into()),
             deployment: deployment.0,
-            warning: warning.clone(),
+            warning: warning.to_string(),
+            stated_reasons: reasons_to_wire(Topic::Deployment, warning),
             waived: waived.as_ref().map(ToString::to_string),
         }),
         ChangeKind::AdoptPort { app, process, port, hash } => Kind::AdoptPort(v1::AdoptPort {
@@ -98,10 +104,16 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
             release: ReleaseNumber(p.release),
             generation: p.generation,
             node: node_id(&p.node_id, "place.node_id")?,
-            reason: p.reason,
+            reason: message_from_wire(Topic::Cause, p.reason, p.stated_reasons),
         },
-        Kind::Stop(s) => ChangeKind::Stop { instance: InstanceId(s.instance), reason: s.reason },
-        Kind::Evict(s) => ChangeKind::Evict { instance: InstanceId(s.instance), reason: s.reason },
+        Kind::Stop(s) => ChangeKind::Stop {
+            instance: InstanceId(s.instance),
+            reason: message_from_wire(Topic::Cause, s.reason, s.stated_reasons),
+        },
+        Kind::Evict(s) => ChangeKind::Evict {
+            instance: InstanceId(s.instance),
+            reason: message_from_wire(Topic::Cause, s.reason, s.stated_reasons),
+        },
         Kind::Preempt(p) => preempt_from_wire(p)?,
         Kind::OpenPeriods(p) => ChangeKind::OpenPeriods {
             app: required(p.app, "open_periods.app")?,
@@ -112,7 +124,7 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
             app: required(e.app, "end_deployment.app")?,
             deployment: DeploymentId(e.deployment),
             status: known::<v1::DeploymentStatus>(e.status, "end_deployment.status")?.into(),
-            message: e.message,
+            message: message_from_wire(Topic::Deployment, e.message, e.stated_reasons),
         },
         Kind::ForgetApp(f) => ChangeKind::ForgetApp { app: required(f.app, "forget_app.app")? },
         Kind::Advance(a) => ChangeKind::Advance {
@@ -128,7 +140,7 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
         Kind::Warn(w) => ChangeKind::Warn {
             app: required(w.app, "warn.app")?,
             deployment: DeploymentId(w.deployment),
-            warning: w.warning,
+            warning: message_from_wire(Topic::Deployment, w.warning, w.stated_reasons),
             waived: w.waived.map(|process| name(ProcessName::new(&process), "warn.waived")).transpose()?,
         },
         Kind::AdoptPort(a) => ChangeKind::AdoptPort {

@@ -1,9 +1,11 @@
 //! Protobuf conversions for desired and observed instance state.
 
+use super::reason::{message_from_wire, reasons_to_wire};
 use super::{Error, Within, known, ms, name, node_id, required, timestamp};
 use crate::v1;
 use nodectl_model::ids::{InstanceId, ProcessName, ReleaseNumber};
 use nodectl_model::instance::{Cause, Desired, Exit, Instance, Observed, Phase};
+use nodectl_model::reason::Topic;
 
 impl From<&Instance> for v1::Instance {
     fn from(instance: &Instance) -> Self {
@@ -17,7 +19,11 @@ impl From<&Instance> for v1::Instance {
             node_id: instance.node.to_string(),
             desired: v1::Desired::from(instance.desired).into(),
             created_at_ms: ms(instance.created_at),
-            cause: Some(v1::Cause { index: instance.cause.index, reason: instance.cause.reason.clone() }),
+            cause: Some(v1::Cause {
+                index: instance.cause.index,
+                reason: instance.cause.reason.to_string(),
+                stated_reasons: reasons_to_wire(Topic::Cause, &instance.cause.reason),
+            }),
             superseded: instance.superseded,
             awaited_page: instance.awaited_page.as_ref().map(Into::into),
             checks_hangs: instance.checks_hangs,
@@ -42,7 +48,10 @@ impl TryFrom<v1::Instance> for Instance {
             node: node_id(&instance.node_id, "node_id")?,
             desired: known::<v1::Desired>(instance.desired, "desired")?.into(),
             created_at: timestamp(instance.created_at_ms),
-            cause: Cause { index: cause.index, reason: cause.reason },
+            cause: Cause {
+                index: cause.index,
+                reason: message_from_wire(Topic::Cause, cause.reason, cause.stated_reasons),
+            },
             superseded: instance.superseded,
             awaited_page: instance.awaited_page.map(Into::into),
             checks_hangs: instance.checks_hangs,
@@ -109,7 +118,8 @@ impl From<&Observed> for v1::Observed {
             address: seen.address.map(|address| address.to_string()),
             portless_ip: seen.portless_ip.map(|ip| ip.to_string()),
             last_exit: seen.last_exit.as_ref().map(Into::into),
-            message: seen.message.clone(),
+            message: seen.message.to_string(),
+            stated_reasons: reasons_to_wire(Topic::Health, &seen.message),
             started_at_ms: seen.started_at.map(ms),
             retry_at_ms: seen.retry_at.map(ms),
             failures: seen.failures,
@@ -140,7 +150,7 @@ impl TryFrom<v1::Observed> for Observed {
             address,
             portless_ip: portless_ip.transpose()?,
             last_exit: seen.last_exit.map(Exit::try_from).transpose().within("last_exit")?,
-            message: seen.message,
+            message: message_from_wire(Topic::Health, seen.message, seen.stated_reasons),
             started_at: seen.started_at_ms.map(timestamp),
             retry_at: seen.retry_at_ms.map(timestamp),
             failures: seen.failures,
@@ -154,15 +164,19 @@ impl From<&Exit> for v1::Exit {
     fn from(exit: &Exit) -> Self {
         use v1::exit::Exit as Wire;
 
+        let mut stated_reasons = None;
         let exit = match exit {
             Exit::Code(code) => Wire::Code(*code),
             Exit::Signal(number) => Wire::Signal(*number),
             Exit::OutOfMemory { limit_bytes } => Wire::OutOfMemoryLimitBytes(*limit_bytes),
             Exit::StartFailed(reason) => Wire::StartFailed(reason.clone()),
             Exit::ShimLost => Wire::ShimLost(v1::ShimLost {}),
-            Exit::Unhealthy(reason) => Wire::Unhealthy(reason.clone()),
+            Exit::Unhealthy(message) => {
+                stated_reasons = reasons_to_wire(Topic::Health, message);
+                Wire::Unhealthy(message.to_string())
+            }
         };
-        v1::Exit { exit: Some(exit) }
+        v1::Exit { exit: Some(exit), stated_reasons }
     }
 }
 
@@ -176,7 +190,9 @@ impl TryFrom<v1::Exit> for Exit {
             Wire::OutOfMemoryLimitBytes(limit_bytes) => Exit::OutOfMemory { limit_bytes },
             Wire::StartFailed(reason) => Exit::StartFailed(reason),
             Wire::ShimLost(_) => Exit::ShimLost,
-            Wire::Unhealthy(reason) => Exit::Unhealthy(reason),
+            Wire::Unhealthy(text) => {
+                Exit::Unhealthy(message_from_wire(Topic::Health, text, wire.stated_reasons))
+            }
         })
     }
 }

@@ -4,6 +4,7 @@ use super::{Candidates, Explanation, Finding, NodeStanding, Standing};
 use nodectl_model::app::DeploymentStatus;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::instance::{Desired, Phase};
+use nodectl_model::reason::Reason;
 use nodectl_model::resources::{Bytes, Cpu};
 use std::fmt;
 use std::time::Duration;
@@ -156,7 +157,7 @@ impl fmt::Display for Standing {
 impl Standing {
     fn backoff(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let exit = self.last_exit.as_ref().map_or_else(|| "ended".to_owned(), ToString::to_string);
-        if self.message == nodectl_model::instance::NOT_RESTARTED {
+        if self.message.has(Reason::NotRestarted) {
             return write!(f, "{exit} and is {}", self.message);
         }
         f.write_str(&exit)?;

@@ -29,6 +29,7 @@ use nodectl_model::ids::{
     AppKey, DeploymentId, InstanceId, NodeName, ProcessKey, ProcessName, ReleaseNumber,
 };
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::reason::Message;
 use nodectl_model::resources::Resources;
 use nodectl_model::time::Timestamp;
 use std::collections::BTreeSet;
@@ -157,7 +158,7 @@ pub struct Standing {
     pub phase: Phase,
     pub ready: bool,
     /// The agent's latest status message.
-    pub message: String,
+    pub message: Message,
     /// The time since the attempt started running, or since the instance was placed.
     pub since: Duration,
     pub cause: String,
@@ -411,7 +412,7 @@ impl<'a> Explainer<'a> {
                 id: last.id,
                 release: last.release,
                 status: last.status,
-                message: last.message.clone(),
+                message: last.message.to_string(),
                 ago: self.now.since(last.finished_at.unwrap_or(last.started_at)),
             });
         }
@@ -472,7 +473,7 @@ impl<'a> Explainer<'a> {
             ready: seen.ready,
             message: seen.message.clone(),
             since: self.now.since(since),
-            cause: instance.cause.reason.clone(),
+            cause: instance.cause.reason.to_string(),
             cause_index: instance.cause.index,
             failures: seen.failures,
             last_exit: seen.last_exit.clone(),

@@ -21,7 +21,7 @@ impl<'a> Planner<'_, 'a> {
         let ctx = self.ctx;
         for app in apps {
             let stopped = ctx.state.instances_of(&app.key).filter(|it| it.observed.phase == Phase::Stopped);
-            for predecessor in stopped.filter(|it| Reason::MakesRoom.is_in(&it.cause.reason)) {
+            for predecessor in stopped.filter(|it| it.cause.reason.has(Reason::MakesRoom)) {
                 let release = app.target.and_then(|number| ctx.state.release(&app.key, number));
                 let spec = release.and_then(|release| release.spec.processes.get(&predecessor.process));
                 let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));

@@ -236,7 +236,7 @@ impl<'a> Planner<'_, 'a> {
                 Expect::App(app.key.clone(), app.modified),
                 Expect::Instance(instance.id, instance.modified),
             ];
-            self.push(expects, ChangeKind::Evict { instance: instance.id, reason });
+            self.push(expects, ChangeKind::Evict { instance: instance.id, reason: reason.into() });
         }
 
         has_evictions
@@ -476,7 +476,7 @@ impl<'a> Planner<'_, 'a> {
             release,
             generation: goal.app.generation,
             node: node.id,
-            reason: opening.reason,
+            reason: opening.reason.into(),
         };
         self.push(expects, kind);
     }

@@ -45,7 +45,7 @@ impl<'a> Planner<'_, 'a> {
         });
         let stops = instances.map(|instance| Stop {
             instance,
-            reason: "its files move to a new volume, which the release command mounts".to_owned(),
+            reason: "its files move to a new volume, which the release command mounts".into(),
             reads_node: true,
         });
         self.stop(goal, stops.collect());

@@ -14,7 +14,7 @@ use crate::placement::pool::Pool;
 use crate::placement::requirements::PlacementRequirements;
 use nodectl_model::ClusterState;
 use nodectl_model::instance::{Desired, Instance};
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::resources::Resources;
 use std::collections::BTreeMap;
 
@@ -46,7 +46,10 @@ pub(crate) fn plan_stop<'a>(
         }
     }
 
-    let reason = format!("{}, since no node can take an extra instance", Reason::MakesRoom);
+    let reason = Message::new(
+        Reason::MakesRoom,
+        "makes room for its successor, since no node can take an extra instance",
+    );
     Some(Stop { instance, reason, reads_node: true })
 }
 

@@ -24,6 +24,7 @@ use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::Instance;
 use nodectl_model::planted::{Bug, is_planted};
+use nodectl_model::reason::Message;
 use process::Process;
 use std::collections::{BTreeMap, BTreeSet};
 use succession::Succession;
@@ -31,7 +32,7 @@ use succession::Succession;
 /// An instance to stop.
 pub(super) struct Stop<'a> {
     pub instance: &'a Instance,
-    pub reason: String,
+    pub reason: Message,
     /// The decision depends on the node's state.
     pub reads_node: bool,
 }
@@ -77,7 +78,7 @@ pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, successio
             true => format!("duplicate of {}", candidate.instance.name()),
             false => format!("scaled down to {}", process.most),
         };
-        stops.push(Stop { instance: candidate.instance, reason, reads_node: false });
+        stops.push(Stop { instance: candidate.instance, reason: reason.into(), reads_node: false });
     }
 
     let kept_ready =
@@ -106,14 +107,14 @@ pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, successio
         let is_obsolete = process.is_final && Some(instance.release) != process.release;
         if (taken || enough || is_obsolete || process.exclusive) && !succession.kept.contains(&instance.id) {
             let reason = format!("replaced, since {} is down", node.name);
-            stops.push(Stop { instance, reason, reads_node: true });
+            stops.push(Stop { instance, reason: reason.into(), reads_node: true });
         }
     }
 
     for (instance, node) in &process.staying {
         if is_last_on(ctx, node) || ctx.is_overdue(node) {
             let reason = format!("{} is draining and has no other instances left", node.name);
-            stops.push(Stop { instance, reason, reads_node: true });
+            stops.push(Stop { instance, reason: reason.into(), reads_node: true });
         }
     }
 
@@ -183,7 +184,7 @@ fn stop_of_old<'a>(
         Why::Release => format!("replaced by v{}", process.release.unwrap_or_default()),
     };
 
-    Stop { instance, reason, reads_node: matches!(why, Why::Leaving(_) | Why::Unmatched(_)) }
+    Stop { instance, reason: reason.into(), reads_node: matches!(why, Why::Leaving(_) | Why::Unmatched(_)) }
 }
 
 fn move_reason(node: &Node) -> String {

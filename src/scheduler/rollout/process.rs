@@ -448,6 +448,6 @@ impl<'a> Process<'a> {
         let others = self.lost.iter().chain(&self.staying).map(|(i, _)| *i);
         let mut all: Vec<&Instance> = running.chain(old).chain(others).collect();
         all.sort_by_key(|i| i.id);
-        all.into_iter().map(|i| Stop { instance: i, reason: reason.to_owned(), reads_node: false }).collect()
+        all.into_iter().map(|i| Stop { instance: i, reason: reason.into(), reads_node: false }).collect()
     }
 }

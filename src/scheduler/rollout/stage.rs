@@ -129,7 +129,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
 
     fn end(&self, status: DeploymentStatus, message: String) -> ChangeKind {
         let (app, deployment) = (self.goal.app.key.clone(), self.deployment.id);
-        ChangeKind::EndDeployment { app, deployment, status, message }
+        ChangeKind::EndDeployment { app, deployment, status, message: message.into() }
     }
 
     /// Ends the deployment before its rollout. The serving release continues regardless of `auto_revert`.

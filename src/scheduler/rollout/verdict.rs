@@ -12,12 +12,12 @@ use crate::context::Context;
 use crate::placement::pool::Pool;
 use crate::placement::refusal::Refusal;
 use nodectl_model::ClusterState;
+use nodectl_model::app::front_page;
 use nodectl_model::app::{Check, Deployment, DeploymentStatus};
-use nodectl_model::app::{front_page, uptest};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
-use nodectl_model::reason::{ANSWERED, LOG_SEPARATOR, Reason, awaits_page, port_advice};
+use nodectl_model::reason::{LOG_SEPARATOR, Reason};
 
 /// Consecutive crashes that fail a deployment, with the agent's backoff between them. Two may be bad luck;
 /// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment
@@ -125,7 +125,7 @@ pub(crate) fn is_failing(instance: &Instance) -> bool {
 
 /// A kill for a neighbour's use of memory counts as one crash.
 fn has_failed_a_check(instance: &Instance) -> bool {
-    matches!(&instance.observed.last_exit, Some(Exit::Unhealthy(reason)) if !Reason::MemoryPressure.is_in(reason))
+    matches!(&instance.observed.last_exit, Some(Exit::Unhealthy(reason)) if !reason.has(Reason::MemoryPressure))
 }
 
 /// Whether the instance has crashed often enough to fail a deployment.
@@ -167,17 +167,17 @@ pub(crate) fn failing(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deploymen
 pub fn describe_crashes(state: &ClusterState, instance: &Instance) -> String {
     let place = on_node(state, instance);
     let message = match &instance.observed.last_exit {
-        Some(Exit::Unhealthy(reason)) if reason.starts_with(uptest::FAILURE_PREFIX) => {
+        Some(Exit::Unhealthy(reason)) if reason.has(Reason::UptestFailed) => {
             let output = instance.observed.log_tail.join("\n");
             let separator = if output.is_empty() { "" } else { "; its last lines:\n" };
             return format!("{place}: {reason}{separator}{output}");
         }
         // The agent's note on a failed check; advice about ports or slow starts would mislead.
-        Some(Exit::Unhealthy(reason)) if Reason::OutOfMemory.is_in(reason) => {
+        Some(Exit::Unhealthy(reason)) if reason.has(Reason::OutOfMemory) => {
             format!("{place} was {reason}; raise memory in [process.{}]", instance.process)
         }
         Some(Exit::Unhealthy(reason)) => {
-            let is_slow = Reason::NotHealthyInTime.is_in(reason);
+            let is_slow = reason.has(Reason::NotHealthyInTime);
             let hint = if is_slow {
                 format!("; if it needs longer to start, raise health.grace in [process.{}]", instance.process)
             } else {
@@ -185,10 +185,10 @@ pub fn describe_crashes(state: &ClusterState, instance: &Instance) -> String {
             };
             let question = to_check(state, instance);
             // Without a question, the check does not use the process's port.
-            let fix = port_advice(reason, instance.process.as_str()).filter(|_| !question.is_empty());
+            let fix = reason.reasons.port_advice(instance.process.as_str()).filter(|_| !question.is_empty());
             let advice = fix.map_or(question, |fix| format!("; {fix}"));
             let release = state.release(&instance.app, instance.release);
-            let has_error = reason.contains(&format!("{ANSWERED}5"));
+            let has_error = reason.has(Reason::ServerError);
             let migration =
                 release.filter(|_| has_error).map_or("", |it| front_page::migration_advice(&it.spec));
             format!("{place} was {reason}{advice}{hint}{migration}")
@@ -226,7 +226,7 @@ fn command_line(state: &ClusterState, instance: &Instance) -> String {
 
 /// A troubleshooting question for the app's developer, based on its health check.
 fn to_check(state: &ClusterState, instance: &Instance) -> String {
-    if awaits_page(&instance.observed.message) {
+    if instance.observed.message.reasons.awaits_page() {
         return format!(
             ", but the previous release served that page; {}",
             front_page::advice(&instance.process)
@@ -329,8 +329,7 @@ pub(crate) fn waits_for<'a>(
 
         let there = new.iter().filter(|i| i.process == *process.name).count() as u32;
         if there < process.required() {
-            let makes_room =
-                |old: &&&Instance| Reason::MakesRoom.is_in(&old.cause.reason) && is_up(state, old);
+            let makes_room = |old: &&&Instance| old.cause.reason.has(Reason::MakesRoom) && is_up(state, old);
             if let Some(old) = process.stopping.iter().find(makes_room) {
                 return (
                     format!("{} stops first, since no node can take an extra instance", on_node(state, old)),
@@ -384,7 +383,7 @@ fn describe_unready(state: &ClusterState, instance: &Instance, is_over: bool) ->
     let seen = &instance.observed;
     let place = on_node(state, instance);
     let reason =
-        |default: &str| if seen.message.is_empty() { default.to_owned() } else { seen.message.clone() };
+        |default: &str| if seen.message.is_empty() { default.to_owned() } else { seen.message.to_string() };
     if !is_up(state, instance) {
         return format!("{place}, which is down");
     }
@@ -394,7 +393,7 @@ fn describe_unready(state: &ClusterState, instance: &Instance, is_over: bool) ->
         Phase::Preparing => format!("{place} is being prepared: {}", reason("fetching its image")),
         Phase::Starting | Phase::Running => {
             let app = instance.app.app.as_str();
-            let advice = front_page::maintenance_advice(app, instance.process.as_str(), &seen.message);
+            let advice = front_page::maintenance_advice(app, instance.process.as_str(), seen.message.reasons);
             let advice = advice.map(|advice| format!("; {advice}")).unwrap_or_default();
             format!(
                 "{place} is running but not ready: {}{}{}",

@@ -5,11 +5,11 @@ use super::eviction;
 use super::verdict::{CRASHES_TO_FAIL, describe_crashes, fails_deployment, is_up};
 use crate::context::Context;
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Stage, uptest};
+use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Stage};
 use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::ChangeKind;
 use nodectl_model::instance::{Desired, Exit, Instance, Observed, Phase};
-use nodectl_model::reason::{ANSWERED, PORT_OPEN, Reason};
+use nodectl_model::reason::{Message, Reason};
 use nodectl_model::time::Timestamp;
 
 /// The revert of a crash loop, unless the controller gathers evidence first.
@@ -66,15 +66,15 @@ fn is_failed_worker(state: &ClusterState, deployment: &Deployment, instance: &In
 
 /// Whether the instance's report shows a failed check of a server that is up.
 fn has_responded(process: &ProcessSpec, seen: &Observed) -> bool {
-    let is_response = |message: &str| match process.health.check {
-        Check::Http { .. } => message.contains(ANSWERED),
-        Check::Command { .. } => message.contains(PORT_OPEN),
+    let is_response = |message: &Message| match process.health.check {
+        Check::Http { .. } => message.has(Reason::ErrorResponse),
+        Check::Command { .. } => message.has(Reason::PortOpen),
         Check::Tcp => false,
     };
     match &seen.last_exit {
         // Uptests run only once the health check has passed.
-        Some(Exit::Unhealthy(reason)) if reason.starts_with(uptest::FAILURE_PREFIX) => true,
-        Some(Exit::Unhealthy(reason)) => Reason::NotHealthyInTime.is_in(reason) && is_response(reason),
+        Some(Exit::Unhealthy(reason)) if reason.has(Reason::UptestFailed) => true,
+        Some(Exit::Unhealthy(reason)) => reason.has(Reason::NotHealthyInTime) && is_response(reason),
         Some(_) => false,
         None => is_response(&seen.message),
     }
@@ -100,7 +100,7 @@ pub fn crash_loop_revert(state: &ClusterState, app: &App, now: Timestamp) -> Opt
         app: app.key.clone(),
         deployment: deployment.id,
         status: DeploymentStatus::Reverted,
-        message: describe_crashes(state, &looping),
+        message: describe_crashes(state, &looping).into(),
     })
 }
 

@@ -15,6 +15,7 @@ use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, ChangeKind, Outcome};
 use nodectl_model::ids::{InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, Zone};
 use nodectl_model::instance::{Desired, Exit};
+use nodectl_model::reason::{Message, Topic};
 use nodectl_model::resources::Resources;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -150,7 +151,8 @@ impl Script {
             ("unhealthy", [name, reason @ ..]) => {
                 let id = self.instance(name, Desired::Run);
                 let reason = format!("not healthy within 30 s: {}", reason.join(" "));
-                self.world.crash(id, Exit::Unhealthy(reason), &["listening on 127.0.0.1:3000".to_owned()]);
+                let exit = Exit::Unhealthy(Message::decode(Topic::Health, &reason));
+                self.world.crash(id, exit, &["listening on 127.0.0.1:3000".to_owned()]);
             }
             ("plan", []) => {
                 let plan = self.world.plan();

@@ -6,12 +6,13 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::reason::Reason;
 
 #[derive(Default)]
 pub struct InPlace;
 
 pub fn makes_room(state: &ClusterState, id: InstanceId) -> bool {
-    state.instance(id).is_some_and(|instance| instance.cause.reason.starts_with("makes room"))
+    state.instance(id).is_some_and(|instance| instance.cause.reason.has(Reason::MakesRoom))
 }
 
 impl Invariant for InPlace {

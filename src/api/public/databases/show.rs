@@ -192,7 +192,7 @@ fn summarize(
 /// The message of the last rollout, if it ended without success.
 fn last_failure(state: &ClusterState, key: &AppKey) -> Option<String> {
     let last = state.deployments_of(key).last()?;
-    (last.status.is_over() && last.status != DeploymentStatus::Done).then(|| last.message.clone())
+    (last.status.is_over() && last.status != DeploymentStatus::Done).then(|| last.message.to_string())
 }
 
 fn settings(

@@ -11,7 +11,7 @@ use nodectl_model::database::users::login::{self, TEMPORARY_USER_PREFIX};
 use nodectl_model::database::{APP_DATABASE, APP_USER, Database};
 use nodectl_model::ids::AppKey;
 use nodectl_model::operation::{Operation, Rollout};
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::APP_STOPPED;
 use nodectl_operations::Reply;
 use nodectl_operations::effect::{
     self, DatabaseEffect, DatabaseStatus, Login, Member, Rolled, Sql, TemporaryRoles,
@@ -85,7 +85,7 @@ pub(super) async fn roll(api: &Api, state: &ClusterState, key: AppKey, force: bo
             Rolled::Started(Rollout { app: key.app.clone(), release, deployment, reused, may_retry: false })
         }
         Some(What::Refused(reason)) => Rolled::Refused(reason),
-        Some(What::Skipped(reason)) if Reason::AppStopped.is_in(&reason) => Rolled::AppIsStopped,
+        Some(What::Skipped(reason)) if reason.starts_with(APP_STOPPED) => Rolled::AppIsStopped,
         _ => Rolled::Unchanged,
     };
     Ok(Reply::Rolled(rolled))

@@ -26,7 +26,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, ReadArguments};
 use crate::target::parse_app;
 use clap::Subcommand;
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::APP_STOPPED;
 use nodectl_proto::v1::databases_client::DatabasesClient;
 use nodectl_proto::v1::rolled_app::What;
 use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest, RolledApp};
@@ -193,7 +193,7 @@ async fn follow_apps(out: &Out, client: &Client, apps: &[RolledApp]) -> anyhow::
     };
 
     let is_stopped =
-        |it: &&RolledApp| matches!(&it.what, Some(What::Skipped(reason)) if Reason::AppStopped.is_in(reason));
+        |it: &&RolledApp| matches!(&it.what, Some(What::Skipped(reason)) if reason.starts_with(APP_STOPPED));
     for RolledApp { app, .. } in apps.iter().filter(is_stopped) {
         out.note(format!(
             "warning: {app} cannot connect after `nodectl app start`, until it is deployed again"

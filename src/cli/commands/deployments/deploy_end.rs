@@ -75,7 +75,7 @@ pub fn finish(
     let log_tail = if is_whole { progress.command_output.clone() } else { log_tail };
     // After a revert by the watch, only the message may still have the lines.
     let log_tail = match deployment.message.split_once(LOG_SEPARATOR) {
-        Some((_, lines)) if log_tail.is_empty() || Reason::RequestsFail.is_in(&deployment.message) => {
+        Some((_, lines)) if log_tail.is_empty() || deployment.reasons().has(Reason::RequestsFail) => {
             lines.lines().map(str::to_owned).collect()
         }
         _ => log_tail,
@@ -101,14 +101,14 @@ pub fn finish(
 
     let word = out.paint.paint(Tone::Good, "done");
     out.line(format!("{word}{}: v{} serves", took_text(&deployment), deployment.release))?;
-    if Reason::OnlyRoutes.is_in(&deployment.message) {
-        out.note(Reason::OnlyRoutes.to_string());
+    if deployment.reasons().has(Reason::OnlyRoutes) {
+        out.note(plain(&deployment.message));
     }
     if let Some((_, shortfall)) = deployment.message.split_once(SHORTFALL_SEPARATOR) {
         crate::confirm::warn(&[shortfall.to_owned()]);
     }
     rollout.show_places(out)?;
-    let may_revert = deployment.watch_ms > 0 && !Reason::Kept.is_in(&deployment.warning);
+    let may_revert = deployment.watch_ms > 0 && !deployment.warning_reasons().has(Reason::Kept);
     if let Some(previous) = deployment.previous.filter(|_| may_revert) {
         let watch = Span(Duration::from_millis(deployment.watch_ms));
         out.note(format!("a crash loop within {watch} reverts it to v{previous}"));
@@ -151,7 +151,7 @@ fn failure(
 
     let status = DeploymentStatus::try_from(deployment.status);
     // The newer rollout now determines which release serves.
-    if status == Ok(DeploymentStatus::Cancelled) && Reason::Superseded.is_in(&deployment.message) {
+    if status == Ok(DeploymentStatus::Cancelled) && deployment.reasons().has(Reason::Superseded) {
         return Failure::new(format!("v{} was {}", deployment.release, plain(&deployment.message)))
             .hint(format!("that rollout continues: nodectl status {} --watch", rollout.app));
     }

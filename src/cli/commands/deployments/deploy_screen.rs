@@ -169,7 +169,7 @@ impl PrintedProgress {
     /// Returns the lines that have not been printed yet.
     fn new_lines(&mut self, progress: &DeploymentProgress) -> Vec<String> {
         let deployment = progress.deployment.clone().unwrap_or_default();
-        if nodectl_model::reason::Reason::OnlyRoutes.is_in(&deployment.message) {
+        if deployment.reasons().has(nodectl_model::reason::Reason::OnlyRoutes) {
             return Vec::new();
         }
 
@@ -218,10 +218,10 @@ fn outcome_line(progress: &DeploymentProgress, instance: &Instance) -> Option<St
             let exit = states::exit_text(exit?);
             Some(format!("  {name} on {place} {exit} (attempt {})", seen.attempt))
         }
-        Phase::Starting if nodectl_model::reason::awaits_page(&seen.message) => {
+        Phase::Starting if seen.reasons().awaits_page() => {
             let app = instance.app.as_ref().map_or("", |key| key.app.as_str());
             let advice =
-                nodectl_model::app::front_page::maintenance_advice(app, &instance.process, &seen.message);
+                nodectl_model::app::front_page::maintenance_advice(app, &instance.process, seen.reasons());
             let advice = advice.map(|advice| format!("; {advice}")).unwrap_or_default();
             Some(format!("  {name} on {place}: {}{advice}", seen.message))
         }
@@ -239,7 +239,7 @@ fn wrong_port(progress: &DeploymentProgress, instance: &Instance) -> Option<Stri
 
     // An instance is `Running` only after its first passed health check.
     let seen = instance.observed.as_ref().filter(|seen| seen.phase() == Phase::Starting)?;
-    let mut fix = nodectl_model::reason::port_advice(&seen.message, &instance.process)?;
+    let mut fix = seen.reasons().port_advice(&instance.process)?;
     if progress.is_finding_port && instance.process == "web" {
         fix = "it gets that port".to_owned();
     }
@@ -323,7 +323,8 @@ mod tests {
     }
 
     fn instance(id: u64, process: &str, phase: Phase, ready: bool, exit: Option<i32>) -> Instance {
-        let last_exit = exit.map(|code| nodectl_proto::v1::Exit { exit: Some(Exit::Code(code)) });
+        let last_exit =
+            exit.map(|code| nodectl_proto::v1::Exit { exit: Some(Exit::Code(code)), stated_reasons: None });
         let seen = Observed { phase: phase as i32, ready, last_exit, attempt: 1, ..Observed::default() };
         let node_id = if id % 2 == 1 { "1" } else { "2" }.to_owned();
         Instance {

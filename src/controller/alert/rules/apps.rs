@@ -75,7 +75,7 @@ impl AppRules<'_> {
         let instances = || self.instances.iter().copied().filter(|instance| instance.process == *process);
         let completed = instances().filter(|instance| instance.observed.has_completed()).count();
         let wanted = self.required(process)?.saturating_sub(completed as u32);
-        let is_hung = |instance: &Instance| Reason::AwaitsExec.is_in(&instance.observed.message);
+        let is_hung = |instance: &Instance| instance.observed.message.has(Reason::AwaitsExec);
         let ready = instances().filter(|it| state.counts_as_ready(it) && !is_hung(it)).count();
         if ready >= wanted as usize {
             return None;
@@ -150,7 +150,7 @@ impl AppRules<'_> {
 
         let killed = restarted().find(|instance| {
             let is_oom = match &instance.observed.last_exit {
-                Some(Exit::Unhealthy(reason)) => Reason::MemoryPressure.is_in(reason),
+                Some(Exit::Unhealthy(reason)) => reason.has(Reason::MemoryPressure),
                 exit => matches!(exit, Some(Exit::OutOfMemory { .. })),
             };
             is_oom && uptime(instance) < OOM_KEPT
@@ -226,7 +226,7 @@ fn describe(instance: &Instance) -> String {
     let observed = &instance.observed;
     let exit = observed.last_exit.as_ref().map(|exit| format!("last exit: {exit}")).unwrap_or_default();
     let facts: Vec<&str> =
-        [observed.message.as_str(), &exit].into_iter().filter(|fact| !fact.is_empty()).collect();
+        [observed.message.text.as_str(), &exit].into_iter().filter(|fact| !fact.is_empty()).collect();
     let tail = observed.log_tail.iter().skip(observed.log_tail.len().saturating_sub(OUTPUT_LINES));
     let lines: Vec<String> = tail.map(|line| line.chars().take(OUTPUT_LINE_CHARS).collect()).collect();
     format!("{}: {}\n{}", instance.name(), facts.join("; "), lines.join("\n"))
@@ -255,7 +255,7 @@ fn kept_release(inputs: &Inputs<'_>, app: &App) -> Option<Alert> {
     let deployments = inputs.state.deployments_of(&app.key);
     let last = deployments.filter(|deployment| deployment.status == DeploymentStatus::Done).last()?;
     let is_recent = inputs.now.since(last.finished_at?) < last.watch.saturating_add(KEPT_RELEASE_PERIOD);
-    if !is_recent || !Reason::Kept.is_in(&last.warning) {
+    if !is_recent || !last.warning.has(Reason::Kept) {
         return None;
     }
 

@@ -9,6 +9,7 @@ use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::ids::{Digest, InstanceId, NodeId, ProcessName};
 use nodectl_model::ingress::certificates::{Certificate, manual_key};
 use nodectl_model::instance::{Exit, Phase};
+use nodectl_model::reason::{Message, Topic};
 use nodectl_model::resources::Resources;
 use nodectl_scheduler::testing::key;
 use std::time::{Duration, Instant};
@@ -27,11 +28,11 @@ fn hung_instance_that_waits_for_an_exec_counts_as_missing() {
     cluster.world.report(instance, |seen| seen.message = "GET / reports that it is degraded".into());
     assert_eq!(cluster.run(10 * MINUTE), NOTHING);
 
-    cluster.world.report(instance, |seen| seen.message = HUNG.into());
+    cluster.world.report(instance, |seen| seen.message = Message::decode(Topic::Health, HUNG));
     assert_eq!(cluster.run(10 * MINUTE), ["ops firing too-few-replicas shop/web"]);
     assert!(cluster.observe()[0].alert.details.contains(HUNG));
 
-    cluster.world.report(instance, |seen| seen.message.clear());
+    cluster.world.report(instance, |seen| seen.message = Message::default());
     assert_eq!(cluster.run(15), ["ops resolved too-few-replicas shop/web"]);
 }
 
@@ -171,7 +172,8 @@ fn kept_release_fires_for_an_hour_and_other_warnings_do_not() {
     cluster.deploy("shop", "");
     let warn = |cluster: &mut Cluster, warning: &str| {
         let deployment = cluster.world.state.deployments_of(&key("shop")).last().unwrap().id;
-        let kind = ChangeKind::Warn { app: key("shop"), deployment, warning: warning.into(), waived: None };
+        let warning = Message::decode(Topic::Deployment, warning);
+        let kind = ChangeKind::Warn { app: key("shop"), deployment, warning, waived: None };
         cluster.world.act(Action::Apply { term: 1, changes: vec![Change { expects: Vec::new(), kind }] });
         cluster.run(MINUTE)
     };

@@ -163,7 +163,7 @@ impl ClusterState {
         self.stop_instance(
             fx,
             &victim,
-            &format!("preempted by {preemptor_name}, which has a higher priority"),
+            format!("preempted by {preemptor_name}, which has a higher priority"),
         );
         fx.events.last_mut().expect("a stop has an event").stating(Fact::InstancePreempted);
 

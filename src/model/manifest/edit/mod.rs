@@ -15,7 +15,6 @@ use super::{Manifest, ManifestError, TEXT_BYTES_MAX, export};
 use crate::app::AppSpec;
 use crate::ids::{AppName, ProcessName};
 use crate::project::main_process;
-use crate::reason::Reason;
 use std::fmt;
 
 /// A process has its count in only one of these ways.
@@ -112,7 +111,7 @@ impl Draft {
         let mut probe = self.clone();
         path::set(&mut probe.top, &path, Value::from("")).map_err(failed)?;
         let errors = super::parse("", &probe.to_string()).err().unwrap_or_default();
-        match errors.into_iter().find(|error| Reason::UnknownKey.is_in(&error.message)) {
+        match errors.into_iter().find(|error| error.is_unknown_key()) {
             Some(error) => Err(Error(error.message)),
             None => Ok(()),
         }

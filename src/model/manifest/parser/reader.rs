@@ -6,7 +6,6 @@ use super::cache::Cache;
 use crate::app::config::{check_name, check_value};
 use crate::app::secret::SecretRef;
 use crate::ids::SecretName;
-use crate::reason::Reason;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -24,6 +23,14 @@ pub struct ManifestError {
     /// The dotted key, `process.web.count`; empty for an error about the whole file.
     pub key: String,
     pub message: String,
+}
+
+const UNKNOWN_KEY: &str = "unknown key";
+
+impl ManifestError {
+    pub(crate) fn is_unknown_key(&self) -> bool {
+        self.message.starts_with(UNKNOWN_KEY)
+    }
 }
 
 /// The text being read and the errors found so far.
@@ -174,7 +181,7 @@ impl<'a> Section<'a> {
                 if keys.later.contains(&name) {
                     format!("{name:?} {} is not supported yet: remove it", self.place)
                 } else {
-                    format!("{} {name:?} {}: {}", Reason::UnknownKey, self.place, hint(name, keys))
+                    format!("{UNKNOWN_KEY} {name:?} {}: {}", self.place, hint(name, keys))
                 }
             };
             self.reader.error(self.reader.line_at(key.span().start), &self.path_of(name), message);

@@ -386,7 +386,7 @@ pub(super) fn stage() -> impl Strategy<Value = Stage> {
 pub(super) fn deployment() -> impl Strategy<Value = Deployment> {
     (
         (any::<u64>(), app_key(), any::<u64>(), of(any::<u64>()), deployment_status()),
-        (at(), at(), of(at()), text(), text(), any::<u64>()),
+        (at(), at(), of(at()), super::worded(), text(), any::<u64>()),
         (stage(), at(), of(at()), of(judgement()), of(any::<u64>()), any::<bool>(), weights()),
         (duration(), of(any::<u64>())),
     )

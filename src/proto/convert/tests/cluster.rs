@@ -4,7 +4,7 @@ use super::super::*;
 use super::apps::{deployment_status, judgement, spec, stage, weights};
 use super::{
     app_key, at, config_key, counts, data_key, digests, label, node_ids, resources, sealed, secret_id, text,
-    texts,
+    texts, worded,
 };
 use nodectl_model::app::volume::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::cluster::members::{RequestedRole, Timing, Token, TokenKind};
@@ -31,7 +31,7 @@ fn exit() -> impl Strategy<Value = Exit> {
         any::<u64>().prop_map(|limit_bytes| Exit::OutOfMemory { limit_bytes }),
         text().prop_map(Exit::StartFailed),
         Just(Exit::ShimLost),
-        text().prop_map(Exit::Unhealthy),
+        worded().prop_map(Exit::Unhealthy),
     ]
 }
 
@@ -51,7 +51,7 @@ fn observed() -> impl Strategy<Value = Observed> {
     let address = any::<(IpAddr, u16)>().prop_map(|(ip, port)| SocketAddr::new(ip, port));
     (
         (any::<u32>(), any::<u32>(), phase(), any::<bool>(), of(address), of(exit())),
-        (text(), of(at()), of(at()), any::<u32>(), vec(text(), 0..3), of(any::<IpAddr>())),
+        (worded(), of(at()), of(at()), any::<u32>(), vec(text(), 0..3), of(any::<IpAddr>())),
         vec(kept_layer(), 0..2),
     )
         .prop_map(|((attempt, step, phase, ready, address, last_exit), rest, kept_layers)| {
@@ -99,7 +99,7 @@ pub(super) fn instance() -> impl Strategy<Value = Instance> {
             any::<u64>(),
             node_ids(),
         ),
-        (desired(), at(), any::<u64>(), text(), any::<bool>(), observed(), any::<u64>()),
+        (desired(), at(), any::<u64>(), worded(), any::<bool>(), observed(), any::<u64>()),
     )
         .prop_map(|((id, app, process, slot, release, generation, node), rest)| {
             let (desired, created_at, index, reason, superseded, observed, modified) = rest;
@@ -299,7 +299,7 @@ pub(super) fn expect() -> impl Strategy<Value = Expect> {
 
 pub(super) fn change() -> impl Strategy<Value = Change> {
     let place =
-        (app_key(), label(ProcessName::new), any::<u32>(), any::<u64>(), any::<u64>(), node_ids(), text())
+        (app_key(), label(ProcessName::new), any::<u32>(), any::<u64>(), any::<u64>(), node_ids(), worded())
             .prop_map(|(app, process, slot, release, generation, node, reason)| ChangeKind::Place {
                 app,
                 process,
@@ -312,10 +312,11 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
 
     let kind = prop_oneof![
         place,
-        (any::<u64>(), text()).prop_map(|(id, reason)| ChangeKind::Stop { instance: InstanceId(id), reason }),
+        (any::<u64>(), worded())
+            .prop_map(|(id, reason)| ChangeKind::Stop { instance: InstanceId(id), reason }),
         (any::<u64>(), text())
             .prop_map(|(id, reason)| ChangeKind::Forget { instance: InstanceId(id), reason }),
-        (app_key(), any::<u64>(), deployment_status(), text()).prop_map(|(app, id, status, message)| {
+        (app_key(), any::<u64>(), deployment_status(), worded()).prop_map(|(app, id, status, message)| {
             ChangeKind::EndDeployment { app, deployment: DeploymentId(id), status, message }
         }),
         app_key().prop_map(|app| ChangeKind::ForgetApp { app }),

@@ -16,6 +16,7 @@ use nodectl_model::ids::{
     AppName, ConfigSetName, DeploymentId, NodeId, RaftId, ReleaseNumber, SecretName, TenantName,
 };
 use nodectl_model::instance::Instance;
+use nodectl_model::reason::{self as model_reason, Reasons};
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
 use proptest::prelude::*;
@@ -29,6 +30,16 @@ fn label<T: std::fmt::Debug>(make: fn(&str) -> Result<T, NameError>) -> impl Str
 
 fn text() -> impl Strategy<Value = String> {
     prop_oneof!["[ -~]{0,12}", "\\PC{0,6}"]
+}
+
+fn worded() -> impl Strategy<Value = model_reason::Message> {
+    let reasons = prop_oneof![Just((0, None)), any::<(u64, Option<u16>)>()];
+    (text(), reasons)
+        .prop_map(|(text, (bits, only_port))| model_reason::Message {
+            text,
+            reasons: Reasons { bits, only_port },
+        })
+        .boxed()
 }
 
 fn texts() -> impl Strategy<Value = BTreeMap<String, String>> {

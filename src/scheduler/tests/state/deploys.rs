@@ -46,7 +46,7 @@ fn end(world: &mut World, status: DeploymentStatus) {
         app: key("shop"),
         deployment,
         status,
-        message: String::new(),
+        message: "".into(),
     };
     let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind }];
     act(world, Action::Apply { term: 1, changes }).expect("ends");

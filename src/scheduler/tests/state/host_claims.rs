@@ -65,7 +65,7 @@ pub(super) fn route(world: &mut World, app: &str, host: &str) -> Result<(), Stri
 
 pub(super) fn end(world: &mut World, app: &str, status: DeploymentStatus) {
     let deployment = world.state.app(&key(app)).unwrap().deployment.unwrap();
-    let kind = ChangeKind::EndDeployment { app: key(app), deployment, status, message: String::new() };
+    let kind = ChangeKind::EndDeployment { app: key(app), deployment, status, message: "".into() };
     act(world, Action::Apply { term: 1, changes: vec![Change { expects: Vec::new(), kind }] }).unwrap();
 }
 

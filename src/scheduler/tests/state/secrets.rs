@@ -63,7 +63,7 @@ fn deploy(world: &mut World, app: &str, spec: &AppSpec) {
         app: key(app),
         deployment,
         status: nodectl_model::app::DeploymentStatus::Done,
-        message: String::new(),
+        message: "".into(),
     };
     let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind }];
     act(world, Action::Apply { term: 1, changes }).unwrap();

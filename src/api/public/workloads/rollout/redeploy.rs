@@ -14,7 +14,7 @@ use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::Instance;
-use nodectl_model::reason::Reason;
+use nodectl_model::reason::APP_STOPPED;
 use nodectl_proto::v1;
 use nodectl_proto::v1::rolled_app::What;
 use std::sync::Arc;
@@ -144,7 +144,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         return Err(What::Skipped(format!("is unchanged: v{} is not affected", current.number)));
     }
     if app.stopped {
-        return Err(skipped(&format!("{}: the change applies to its next deploy", Reason::AppStopped)));
+        return Err(skipped(&format!("{APP_STOPPED}: the change applies to its next deploy")));
     }
     if app.deployment.is_some() && !force {
         let reason =

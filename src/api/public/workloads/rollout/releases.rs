@@ -294,6 +294,6 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         restore_point,
         warnings: release.spec.metadata.all_warnings(),
         redeployed_by: redeployed.map(|deployment| deployment.by.clone()).unwrap_or_default(),
-        message: last.map(|deployment| deployment.message.clone()).unwrap_or_default(),
+        message: last.map(|deployment| deployment.message.to_string()).unwrap_or_default(),
     }
 }

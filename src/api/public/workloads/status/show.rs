@@ -247,7 +247,7 @@ fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String>
         return None;
     }
 
-    let reason = match (&seen.last_exit, seen.message.as_str()) {
+    let reason = match (&seen.last_exit, &*seen.message) {
         (Some(exit), "") => exit.to_string(),
         (Some(exit), message) if seen.phase == Phase::Backoff => format!("{exit} ({message})"),
         (_, message) => message.to_owned(),

@@ -214,7 +214,9 @@ impl Progress {
                         .filter(|_| deployment.warning.is_empty());
                     if let Some(warning) = this.api.first_page_warning(&view.state, deployment).await.or(kill)
                     {
-                        progress.deployment.get_or_insert_default().warning = warning;
+                        let shown = progress.deployment.get_or_insert_default();
+                        shown.warning = warning;
+                        shown.stated_warning_reasons = None;
                     }
                 }
             }
