@@ -13,6 +13,7 @@ use nodectl_model::app::placement::{Extent, Packing};
 use nodectl_model::app::{App, ProcessSpec, Strategy};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::records::Owner;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessName};
 use nodectl_model::instance::Instance;
@@ -21,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 nodectl_model::records! {
     kept {
-        pub POLICY: Policy = Policy::SETTING;
+        pub POLICY: Policy = Policy::SETTING => Owner::Cluster;
     }
 }
 

@@ -5,6 +5,7 @@ use super::receiver::{Owner, Receiver};
 use super::rules::RECEIVER_FAILING;
 use anstream::adapter::strip_str;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::Owner as RecordOwner;
 pub use nodectl_model::cluster::services::RECEIVERS;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::{Setting, SettingChange};
@@ -26,12 +27,12 @@ const DETAILS_BYTES_MAX: usize = 2000;
 
 nodectl_model::records! {
     kept {
-        pub RECEIVER: Receiver = RECEIVERS;
+        pub RECEIVER: Receiver = RECEIVERS => RecordOwner::Cluster;
         pub SILENCE: Silence = SILENCES;
         TENANT_RECEIVER: Receiver = ALERT_RECEIVERS;
     }
     replaceable {
-        pub ALERT: Alert = ALERTS;
+        pub ALERT: Alert = ALERTS => RecordOwner::Transient;
     }
 }
 

@@ -8,7 +8,7 @@ use nodectl_base::fair_queue::{Limits, Owner};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::built_in::holder_in;
 use nodectl_model::backup::{Failure, Repository, Store, Subject};
-use nodectl_model::cluster::records::Record;
+use nodectl_model::cluster::records::{Owner as RecordOwner, Record};
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::time::Timestamp;
 use nodectl_scheduler::volume_move::companions;
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 /// Spares the store at midnight. Restores may exceed it, since an app waits for them.
 const JOBS: Limits = Limits { per_tenant: 8, total: 24, reserve: 2 };
-pub(super) static DISCOVERY: Record<Discovery> = Record::new(DISCOVERY_KEY);
+pub(super) static DISCOVERY: Record<Discovery> = Record::owned(DISCOVERY_KEY, &[RecordOwner::Cluster]);
 
 /// Bounds the memory and the disk space that jobs take on a node.
 pub const JOBS_PER_NODE: Limits = Limits { per_tenant: 2, total: 6, reserve: 2 };

@@ -11,9 +11,10 @@
 //! [`ClusterState::check_records`] knows only those of this crate, so other code must call
 //! [`ClusterState::read`] before it changes a record.
 
-use super::features::LEVEL_4;
+use super::features::{LEVEL_4, LEVEL_5};
 use super::node::quarantine;
 use super::services;
+use super::settings::ownership;
 use super::settings::{Setting, SettingChange, SettingOp};
 use crate::app::backup::drill;
 use crate::app::{priority, uptest};
@@ -25,94 +26,150 @@ use crate::task::job;
 use crate::tenant::change::TenantChange;
 use crate::tenant::{self, network, quota, self_service};
 use crate::time::Timestamp;
-use crate::{ClusterState, address, backup, database, dns, edge, sign_in, stack, task};
+use crate::{ClusterState, address, backup, database, dns, edge, forge, operation, sign_in, stack, task};
+use Owner::{App, AppAt, AppInField, AppSince, Cluster, Tenant, TenantOf, TenantWithAppInField, Transient};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 
+pub use ownership::Owner;
+
 /// Declares the records of a crate, and `KEPT`. The keys are a prefix that ends in `/`, or one whole key.
-/// `where` selects among the keys of a prefix, by their rest.
+/// `where` selects among the keys of a prefix, by their rest. `=>` names their [`Owner`]s, unless this crate does.
 #[macro_export]
 macro_rules! records {
     (
-        kept { $($visibility:vis $name:ident: $type:ty = $keys:expr $(, where $filter:expr)?;)* }
-        $(replaceable { $($other_visibility:vis $other:ident: $other_type:ty = $other_keys:expr;)* })?
+        kept { $(
+            $visibility:vis $name:ident: $type:ty = $keys:expr $(, where $filter:expr)? $(=> $($owner:expr),+)?;
+        )* }
+        $(replaceable { $(
+            $other_visibility:vis $other:ident: $other_type:ty = $other_keys:expr $(=> $($other_owner:expr),+)?;
+        )* })?
     ) => {
         $($visibility static $name: $crate::cluster::records::Record<$type> =
-            $crate::cluster::records::Record::new($keys)$(.only($filter))?;)*
+            $crate::cluster::records::Record::owned($keys, &[$($($owner),+)?])$(.only($filter))?;)*
         $($($other_visibility static $other: $crate::cluster::records::Record<$other_type> =
-            $crate::cluster::records::Record::new($other_keys);)*)?
+            $crate::cluster::records::Record::owned($other_keys, &[$($($other_owner),+)?]);)*)?
         pub static KEPT: &[&$crate::cluster::records::Keys] = &[$(&$name.keys),*];
     };
 }
 
-records! {
+/// As [`records!`], and collects the owners in `AREAS`. `areas` adds the keys that follow an app or a tenant but have
+/// no type here, because `apply` must know them. An area may contain a narrower one; both then apply.
+macro_rules! records_and_areas {
+    (
+        areas { $($area:expr => $($area_owner:expr),+;)* }
+        $($section:ident { $(
+            $visibility:vis $name:ident: $type:ty = $keys:expr $(, where $filter:expr)? => $($owner:expr),+;
+        )* })*
+    ) => {
+        records! { $($section { $($visibility $name: $type = $keys $(, where $filter)?;)* })* }
+        pub(super) const AREAS: &[(&str, &[Owner])] =
+            &[$($(($keys, &[$($owner),+]),)*)* $(($area, &[$($area_owner),+]),)*];
+    };
+}
+
+records_and_areas! {
+    areas {
+        crate::app::former_name::RECORDS => App;
+        crate::app::membership::FORMER_PROJECTS => Tenant;
+        crate::apply::secrets::kept_project_secrets::MARKS => Tenant;
+        crate::apply::secrets::kept_secrets::MARKS => Tenant;
+        backup::DIRECTORIES => Tenant;
+        backup::project::CONTENT => Tenant;
+        certificates::TENANT_CERTIFICATES => Tenant;
+        forge::CONNECTIONS => App;
+        forge::ENDED_PREVIEWS => Tenant;
+        forge::PREVIEWS => Tenant;
+        forge::PROGRESS => App;
+        job::ACTIVE_PREFIX => Tenant;
+        job::HISTORY_PREFIX => App;
+        operation::DATA => Tenant;
+        operation::FINISHED => Tenant;
+        operation::PARTS => Tenant;
+        ownership::SILENCES => AppInField("app"), TenantOf(ownership::silences_of);
+        self_service::ALERT_RECEIVERS => Tenant;
+        services::LOG_SINKS => AppInField("app");
+        stack::TENANT_RECORDS => Tenant;
+        stack::TENANT_SCRIPTS => Tenant;
+        "ingress/ssh-key/tenant/" => TenantWithAppInField("app");
+        "logs/app/" => AppAt(|app| format!("logs/app/{}", app.dotted()));
+        "oci/" => Tenant;
+        "registry/tenant-login/" => Tenant;
+    }
     kept {
-        pub ADDRESS: address::FloatingAddress = address::RECORDS;
-        pub ADMINISTRATOR_GROUPS: BTreeSet<String> = sign_in::ADMINISTRATORS;
-        pub(crate) APP_BLOCKS: controls::blocks::Blocks = controls::blocks::APP_RECORDS;
-        pub DESTINATION_LIST: Vec<String> = self_service::ALERT_DESTINATIONS;
-        pub BACKUP_LINEAGE: backup::Lineage = backup::LINEAGE_KEY;
-        pub BACKUP_STORE: backup::Store = backup::STORE_KEY;
-        pub BUILD_SECRETS: BTreeSet<String> = "build-secrets/";
+        pub ADDRESS: address::FloatingAddress = address::RECORDS => Cluster;
+        pub ADMINISTRATOR_GROUPS: BTreeSet<String> = sign_in::ADMINISTRATORS => Cluster;
+        pub(crate) APP_BLOCKS: controls::blocks::Blocks = controls::blocks::APP_RECORDS => App;
+        pub DESTINATION_LIST: Vec<String> = self_service::ALERT_DESTINATIONS => Cluster;
+        pub BACKUP_LINEAGE: backup::Lineage = backup::LINEAGE_KEY => Cluster;
+        pub BACKUP_STORE: backup::Store = backup::STORE_KEY => Cluster;
+        pub BUILD_SECRETS: BTreeSet<String> = "build-secrets/" => AppSince(LEVEL_5);
         // The CA issues the others again.
         pub CERTIFICATE: certificates::Certificate = certificates::CERTIFICATES,
-            where |name| !name.starts_with("acme/");
-        pub(crate) CLUSTER_BLOCKS: controls::blocks::Blocks = controls::blocks::CLUSTER_RECORDS;
-        pub DATABASE_PARAMETERS: database::parameters::Parameters = database::parameters::PREFIX;
-        pub DATABASE_REVOKED_LOGINS: Vec<database::users::revoked::Login> = database::users::revoked::PREFIX;
-        pub DEPENDENCY_REQUEST: requests::Request = requests::REQUESTS;
-        pub DNS_PROVIDER: dns::Provider = dns::PROVIDER;
-        pub DNS_WEBHOOK: dns::Webhook = dns::NOTIFY;
-        pub GROUP_ROLES: sign_in::GroupRoles = sign_in::ROLES;
-        pub IDENTITY_PROVIDER: sign_in::Provider = sign_in::PROVIDER;
+            where |name| !name.starts_with("acme/") => AppInField("app");
+        pub(crate) CLUSTER_BLOCKS: controls::blocks::Blocks = controls::blocks::CLUSTER_RECORDS => Cluster;
+        pub DATABASE_PARAMETERS: database::parameters::Parameters = database::parameters::PREFIX => Cluster;
+        pub DATABASE_REVOKED_LOGINS: Vec<database::users::revoked::Login> = database::users::revoked::PREFIX
+            => Tenant;
+        pub DEPENDENCY_REQUEST: requests::Request = requests::REQUESTS
+            => Tenant, TenantOf(ClusterState::request_settings_to);
+        pub DNS_PROVIDER: dns::Provider = dns::PROVIDER => Cluster;
+        pub DNS_WEBHOOK: dns::Webhook = dns::NOTIFY => Cluster;
+        pub GROUP_ROLES: sign_in::GroupRoles = sign_in::ROLES => App;
+        pub IDENTITY_PROVIDER: sign_in::Provider = sign_in::PROVIDER => Cluster;
         // Finished runs have the same type, under another prefix.
-        pub JOB_RUN: job::Run = "job/", where |name| name.starts_with("active/");
-        pub JOB_STATE: job::JobState = job::STATE_PREFIX;
-        pub(super) KEY_ROTATION: super::keys::key_rotation::KeyRotation = super::keys::key_rotation::RECORD;
-        pub MAINTENANCE: controls::AppMaintenance = controls::MAINTENANCE_RECORDS;
+        pub JOB_RUN: job::Run = "job/", where |name| name.starts_with("active/") => Cluster;
+        pub JOB_STATE: job::JobState = job::STATE_PREFIX => App;
+        pub(super) KEY_ROTATION: super::keys::key_rotation::KeyRotation = super::keys::key_rotation::RECORD
+            => Cluster;
+        pub MAINTENANCE: controls::AppMaintenance = controls::MAINTENANCE_RECORDS => App;
         pub NETWORK_OPTIONS: network::TenantOptions = network::PREFIX,
-            where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options");
-        pub OPERATION: crate::operation::Stored = crate::operation::ACTIVE;
-        pub OUTSIDE_SERVICE: crate::outside::OutsideService = crate::outside::RECORDS;
-        pub PRIORITY_LIMIT: u32 = priority::LIMITS;
-        pub PROJECT_BACKUP: backup::project::ProjectBackup = backup::project::INDEX;
-        pub SELF_SERVICE: self_service::Policy = self_service::POLICY;
-        pub STACK: stack::Stack = stack::RECORDS;
-        pub STANDBY: crate::app::volume::standby::Standby = crate::app::volume::standby::PREFIX;
-        pub TASK: task::Task = task::KEY_PREFIX;
-        pub TENANT: tenant::Tenant = tenant::PREFIX;
+            where |name| name.split_once('/').is_some_and(|(_, rest)| rest == "options")
+            => AppAt(ownership::network_root), TenantOf(ClusterState::network_settings_of);
+        pub OPERATION: operation::Stored = operation::ACTIVE => Tenant;
+        pub OUTSIDE_SERVICE: crate::outside::OutsideService = crate::outside::RECORDS
+            => TenantWithAppInField("app");
+        pub PRIORITY_LIMIT: u32 = priority::LIMITS => Tenant;
+        pub PROJECT_BACKUP: backup::project::ProjectBackup = backup::project::INDEX => Tenant;
+        pub SELF_SERVICE: self_service::Policy = self_service::POLICY => Cluster;
+        pub STACK: stack::Stack = stack::RECORDS => Cluster;
+        pub STANDBY: crate::app::volume::standby::Standby = crate::app::volume::standby::PREFIX
+            => AppInField("app");
+        pub TASK: task::Task = task::KEY_PREFIX => AppInField("owner"), TenantOf(ownership::tasks_of);
+        pub TENANT: tenant::Tenant = tenant::PREFIX => Tenant;
     }
     replaceable {
-        pub ACME_ALLOWANCE: u64 = crate::ingress::on_demand::ALLOWANCES;
-        pub ACME_CHALLENGE: edge::Challenge = certificates::CHALLENGES;
-        pub ACME_ORDER: certificates::OrderRecord = certificates::ORDERS;
-        pub ACME_RENEWAL: certificates::RenewalAdvice = certificates::RENEWALS;
-        pub BACKUP_CATALOGUE: Vec<backup::Backup> = backup::CATALOGUES;
-        pub BACKUP_REPOSITORY: backup::Repository = backup::REPOSITORIES;
-        pub DATABASE_ARCHIVE: database::archive::Archive = database::archive::PREFIX;
-        pub DATABASE_FULL_MEMBERS: Vec<u32> = database::members::FULL_PREFIX;
-        pub(crate) DATABASE_IMPORTED_OVER: crate::ids::AppName = database::imports::PREFIX;
-        pub DATABASE_REGROWTH: u32 = database::members::REGROWTH_PREFIX;
-        pub DATABASE_REHEARSAL: database::rehearsal::Rehearsal = database::rehearsal::PREFIX;
-        pub DATABASE_SHORTAGES: BTreeSet<database::usage::Shortage> = database::usage::SHORTAGES_PREFIX;
-        pub(crate) DEPLOY_BEGAN: u64 = crate::app::precedence::RECORDS;
-        pub DEPLOY_FAILURES: Vec<NodeId> = "deploy-failures/";
-        pub DNS_CHALLENGE: dns::records::ChallengeRecord = dns::records::CHALLENGES;
-        pub DNS_DELIVERY: dns::records::Delivery = dns::records::DELIVERY;
-        pub DNS_NAME: dns::records::NameRecord = dns::records::NAMES;
-        pub DRILL: drill::DrillRecord = drill::KEY_PREFIX;
-        pub JOB_HEALTH: job::Health = job::HEALTH_PREFIX;
-        pub(super) NODE_FAILURES: quarantine::Record = quarantine::KEY_PREFIX;
-        pub OUTSIDE_STATUS: crate::outside::Status = crate::outside::STATUSES;
-        pub PREEMPTION: priority::Preemption = priority::PREEMPTIONS;
-        pub RECENT_REQUESTS: Vec<(TenantName, Timestamp)> = requests::RECENT;
-        pub REMOVED_TENANT: Option<self_service::Account> = self_service::REMOVED;
-        pub RESTORE_POINT: backup::restore_point::RestorePoint = backup::restore_point::RECORDS;
-        pub(super) SERVICE_HEALTH: services::Record = services::RECORDS;
-        pub(crate) UNNAMED_IMAGE: tenant::images::Unnamed = tenant::images::UNNAMED;
-        pub UPTEST: uptest::UptestRun = uptest::KEY_PREFIX;
-        pub(crate) VOLUME_SIZE: tenant::volumes::Measurement = tenant::volumes::MEASUREMENTS;
+        pub ACME_ALLOWANCE: u64 = crate::ingress::on_demand::ALLOWANCES => Tenant;
+        pub ACME_CHALLENGE: edge::Challenge = certificates::CHALLENGES => Cluster;
+        pub ACME_ORDER: certificates::OrderRecord = certificates::ORDERS => AppInField("app");
+        pub ACME_RENEWAL: certificates::RenewalAdvice = certificates::RENEWALS => Cluster;
+        pub BACKUP_CATALOGUE: Vec<backup::Backup> = backup::CATALOGUES => Cluster;
+        pub BACKUP_REPOSITORY: backup::Repository = backup::REPOSITORIES => Cluster;
+        pub DATABASE_ARCHIVE: database::archive::Archive = database::archive::PREFIX => Cluster;
+        pub DATABASE_FULL_MEMBERS: Vec<u32> = database::members::FULL_PREFIX => Cluster;
+        pub(crate) DATABASE_IMPORTED_OVER: crate::ids::AppName = database::imports::PREFIX => Cluster;
+        pub DATABASE_REGROWTH: u32 = database::members::REGROWTH_PREFIX => Cluster;
+        pub DATABASE_REHEARSAL: database::rehearsal::Rehearsal = database::rehearsal::PREFIX => Cluster;
+        pub DATABASE_SHORTAGES: BTreeSet<database::usage::Shortage> = database::usage::SHORTAGES_PREFIX
+            => Cluster;
+        pub(crate) DEPLOY_BEGAN: u64 = crate::app::precedence::RECORDS => App;
+        pub DEPLOY_FAILURES: Vec<NodeId> = "deploy-failures/" => Transient;
+        pub DNS_CHALLENGE: dns::records::ChallengeRecord = dns::records::CHALLENGES => Cluster;
+        pub DNS_DELIVERY: dns::records::Delivery = dns::records::DELIVERY => Cluster;
+        pub DNS_NAME: dns::records::NameRecord = dns::records::NAMES => Cluster;
+        pub DRILL: drill::DrillRecord = drill::KEY_PREFIX => AppSince(LEVEL_5);
+        pub JOB_HEALTH: job::Health = job::HEALTH_PREFIX => App;
+        pub(super) NODE_FAILURES: quarantine::Record = quarantine::KEY_PREFIX => Cluster;
+        pub OUTSIDE_STATUS: crate::outside::Status = crate::outside::STATUSES => Tenant;
+        pub PREEMPTION: priority::Preemption = priority::PREEMPTIONS => Transient;
+        pub RECENT_REQUESTS: Vec<(TenantName, Timestamp)> = requests::RECENT => Tenant;
+        pub REMOVED_TENANT: Option<self_service::Account> = self_service::REMOVED => Cluster;
+        pub RESTORE_POINT: backup::restore_point::RestorePoint = backup::restore_point::RECORDS => App;
+        pub(super) SERVICE_HEALTH: services::Record = services::RECORDS => Cluster;
+        pub(crate) UNNAMED_IMAGE: tenant::images::Unnamed = tenant::images::UNNAMED => Tenant;
+        pub UPTEST: uptest::UptestRun = uptest::KEY_PREFIX => Cluster;
+        pub(crate) VOLUME_SIZE: tenant::volumes::Measurement = tenant::volumes::MEASUREMENTS => App;
     }
 }
 
@@ -158,10 +215,16 @@ impl From<Unreadable> for Rejection {
 }
 
 impl<T: DeserializeOwned> Record<T> {
+    /// A type for keys whose owner this file declares.
     pub const fn new(prefix: &'static str) -> Self {
+        Self::owned(prefix, &[])
+    }
+
+    /// A type with its owner. Only one that `apply` ignores can be declared outside this file.
+    pub const fn owned(prefix: &'static str, owners: &[Owner]) -> Self {
         assert!(
-            super::settings::ownership::is_declared(prefix),
-            "declare the record's owner in model/cluster/settings/ownership.rs"
+            matches!(owners, [Cluster | Transient]) || ownership::is_declared(prefix),
+            "declare the record's owner: `Cluster` and `Transient` here, any other in model/cluster/records.rs"
         );
         Self { keys: Keys { prefix, filter: |_| true, check: check::<T> }, parse: parse::<T> }
     }

@@ -3,7 +3,7 @@
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::{Backup, Subject};
-use nodectl_model::cluster::records::Record;
+use nodectl_model::cluster::records::{Owner, Record};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Rejection;
 use nodectl_model::ids::{NodeId, ProcessName};
@@ -16,7 +16,7 @@ const QUEUE_KEY: &str = "backup/queue";
 /// For each tenant, and for the cluster. Finished operations count while they are kept.
 const OPERATIONS_MAX: usize = 2000;
 
-static OPERATION: Record<Operation> = Record::new(OPERATIONS);
+static OPERATION: Record<Operation> = Record::owned(OPERATIONS, &[Owner::Cluster]);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

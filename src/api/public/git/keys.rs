@@ -11,6 +11,7 @@ use crate::public::dry_runs::forecast;
 use crate::public::images::ImageScope;
 use crate::{Api, Fault, Store, tenant};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::records::Owner as RecordOwner;
 use nodectl_model::cluster::settings::{Setting, SettingWrite};
 use nodectl_model::ids::{AppName, TenantName};
 use nodectl_model::ingress::SSH_KEYS;
@@ -29,7 +30,7 @@ const TENANT_KEYS_MAX: usize = 500;
 
 nodectl_model::records! {
     kept {
-        KEY: Record = SSH_KEYS, where |name| name.starts_with(TENANT_AREA);
+        KEY: Record = SSH_KEYS, where |name| name.starts_with(TENANT_AREA) => RecordOwner::Cluster;
     }
 }
 

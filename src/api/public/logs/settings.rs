@@ -7,6 +7,7 @@ use nodectl_controller::vault::Vault;
 use nodectl_logs::{Config, Limits, Policy};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::records::Owner;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::{AppKey, AppName, NodeId, TenantName};
 use nodectl_proto::v1;
@@ -24,7 +25,7 @@ const BYTES_MIN: u64 = 1_000_000;
 nodectl_model::records! {
     kept {
         APP_RETENTION: Stored = APPS;
-        DEFAULT_RETENTION: Stored = DEFAULTS;
+        DEFAULT_RETENTION: Stored = DEFAULTS => Owner::Cluster;
     }
 }
 

@@ -4,7 +4,7 @@
 use crate::{Api, Fault};
 use data_encoding::BASE64;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::records::Record;
+use nodectl_model::cluster::records::{Owner, Record};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::AppName;
 use nodectl_model::syntax::suggest::nearest;
@@ -23,8 +23,8 @@ const DESCRIPTION_CHARS_MAX: usize = 300;
 const TAGS_MAX: usize = 20;
 
 // Adding the catalogue again replaces an unreadable one.
-static CATALOG: Record<Catalog> = Record::new(CATALOGS);
-static ENTRY: Record<Entry> = Record::new(TEMPLATES);
+static CATALOG: Record<Catalog> = Record::owned(CATALOGS, &[Owner::Cluster]);
+static ENTRY: Record<Entry> = Record::owned(TEMPLATES, &[Owner::Cluster]);
 
 #[derive(Serialize, Deserialize)]
 struct Catalog {

@@ -8,7 +8,7 @@ use nodectl_base::outbound::tls;
 use nodectl_images::name::{DOCKER_HUB, ImageName, normalise_registry};
 use nodectl_images::pull::{self, Endpoint, EndpointLookup};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::records::Unreadable;
+use nodectl_model::cluster::records::{Owner, Unreadable};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_proto::v1;
@@ -24,7 +24,7 @@ const NO_DOCKER_HUB: &str = "NODECTL_NO_DOCKER_HUB";
 
 nodectl_model::records! {
     kept {
-        UPSTREAM: Settings = SETTINGS;
+        UPSTREAM: Settings = SETTINGS => Owner::Cluster;
     }
 }
 

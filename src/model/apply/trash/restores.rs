@@ -2,7 +2,7 @@
 
 use crate::app::volume::VolumeKey;
 use crate::apply::Effects;
-use crate::cluster::records::Record;
+use crate::cluster::records::{Owner, Record};
 use crate::cluster::settings::SettingChange;
 use crate::operation::{ACTIVE, Plan};
 use crate::state::ClusterState;
@@ -12,7 +12,7 @@ use serde_json::Value;
 /// The prefix of the records of `controller::backups::operation`.
 const BACKUP_JOBS: &str = "backup/operation/";
 
-static JOB: Record<Value> = Record::new(BACKUP_JOBS);
+static JOB: Record<Value> = Record::owned(BACKUP_JOBS, &[Owner::Cluster]);
 
 impl ClusterState {
     /// Marks the last deleted volume of each unused name that a restore in `changes` fills.

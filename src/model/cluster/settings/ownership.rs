@@ -1,22 +1,20 @@
-//! Declares the owner of each area of the settings. Renaming an app and removing a tenant both follow [`AREAS`].
+//! Moves an app's settings records when it is renamed, and finds those of a tenant that is removed.
 //!
-//! A record type does not compile until its area is declared here. The areas of other crates are included, because
-//! `apply` must know them. A changed owner changes `apply`, and so needs a feature level.
+//! Each record declares its [`Owner`] in `records.rs`. A changed owner changes `apply`, and so needs a feature level.
 
 use super::SettingChange;
-use crate::cluster::features::LEVEL_5;
-use crate::cluster::records::Record;
+use crate::ClusterState;
+use crate::cluster::records::{AREAS, Record};
 use crate::command::Rejection;
 use crate::ids::{AppKey, TenantName};
-use crate::ingress::controls;
 use crate::tenant::network::allowance_prefix;
-use crate::{ClusterState, app, backup, forge, operation, stack, task::job};
 use std::sync::Arc;
 
-const SILENCES: &str = "alert/silence/";
+pub(crate) const SILENCES: &str = "alert/silence/";
 
+/// The object that a record belongs to, and how the record names it.
 #[derive(Clone, Copy)]
-enum Owner {
+pub enum Owner {
     /// The cluster, or an object with an id, such as a database or a node. Its own code deletes the record.
     Cluster,
     /// An observation of an app, which its own code discards when the app is renamed or removed.
@@ -38,113 +36,6 @@ enum Owner {
     TenantOf(fn(&ClusterState, &TenantName) -> Vec<String>),
 }
 
-/// A key prefix or a whole key, and its owner. An area may contain a narrower one; both then apply.
-const AREAS: &[(&str, Owner)] = &[
-    (app::former_name::RECORDS, Owner::App),
-    (app::precedence::RECORDS, Owner::App),
-    (backup::restore_point::RECORDS, Owner::App),
-    ("forge/connection/", Owner::App),
-    ("forge/progress/", Owner::App),
-    (controls::blocks::APP_RECORDS, Owner::App),
-    (controls::MAINTENANCE_RECORDS, Owner::App),
-    ("job/health/", Owner::App),
-    (job::HISTORY_PREFIX, Owner::App),
-    ("job/state/", Owner::App),
-    ("tenancy/volume-size/", Owner::App),
-    ("build-secrets/", Owner::AppSince(LEVEL_5)),
-    ("drill/", Owner::AppSince(LEVEL_5)),
-    ("logs/app/", Owner::AppAt(|app| format!("logs/app/{}", app.dotted()))),
-    ("network/", Owner::AppAt(|app| allowance_prefix(app).trim_end_matches('/').to_owned())),
-    ("acme/order/", Owner::AppInField("app")),
-    (SILENCES, Owner::AppInField("app")),
-    ("ingress/cert/", Owner::AppInField("app")),
-    ("logs/sink/", Owner::AppInField("app")),
-    (app::volume::standby::PREFIX, Owner::AppInField("app")),
-    ("task/", Owner::AppInField("owner")),
-    ("ingress/ssh-key/tenant/", Owner::TenantWithAppInField("app")),
-    (crate::outside::RECORDS, Owner::TenantWithAppInField("app")),
-    (crate::outside::STATUSES, Owner::Tenant),
-    ("acme/on-demand/", Owner::Tenant),
-    ("alert/tenant-receiver/", Owner::Tenant),
-    (app::membership::FORMER_PROJECTS, Owner::Tenant),
-    (backup::DIRECTORIES, Owner::Tenant),
-    (crate::database::users::revoked::PREFIX, Owner::Tenant),
-    ("dependency/recent/", Owner::Tenant),
-    ("dependency/request/", Owner::Tenant),
-    (forge::ENDED_PREVIEWS, Owner::Tenant),
-    ("forge/preview/", Owner::Tenant),
-    ("ingress/cert/tenant/", Owner::Tenant),
-    (job::ACTIVE_PREFIX, Owner::Tenant),
-    (crate::apply::secrets::kept_project_secrets::MARKS, Owner::Tenant),
-    (crate::apply::secrets::kept_secrets::MARKS, Owner::Tenant),
-    ("oci/", Owner::Tenant),
-    ("operation/active/", Owner::Tenant),
-    ("operation/data/", Owner::Tenant),
-    (operation::FINISHED, Owner::Tenant),
-    (operation::PARTS, Owner::Tenant),
-    (backup::project::INDEX, Owner::Tenant),
-    (backup::project::CONTENT, Owner::Tenant),
-    ("registry/tenant-login/", Owner::Tenant),
-    ("scheduler/priority/", Owner::Tenant),
-    ("sign-in/role/", Owner::App),
-    (stack::TENANT_RECORDS, Owner::Tenant),
-    (stack::TENANT_SCRIPTS, Owner::Tenant),
-    ("tenancy/unnamed-image/", Owner::Tenant),
-    ("tenant/", Owner::Tenant),
-    (SILENCES, Owner::TenantOf(silences_of)),
-    ("dependency/request/", Owner::TenantOf(ClusterState::request_settings_to)),
-    ("network/", Owner::TenantOf(ClusterState::network_settings_of)),
-    ("task/", Owner::TenantOf(tasks_of)),
-    ("alert/state/", Owner::Transient),
-    ("deploy-failures/", Owner::Transient),
-    ("scheduler/preempted/", Owner::Transient),
-    ("scheduler/removed-image/", Owner::Transient),
-    ("acme/renewal/", Owner::Cluster),
-    ("address/", Owner::Cluster),
-    ("alert/destinations", Owner::Cluster),
-    ("alert/receiver/", Owner::Cluster),
-    ("backup/catalogue/", Owner::Cluster),
-    ("backup/database/", Owner::Cluster),
-    ("backup/discovery", Owner::Cluster),
-    ("backup/image/", Owner::Cluster),
-    ("backup/lineage", Owner::Cluster),
-    ("backup/operation/", Owner::Cluster),
-    ("backup/repository/", Owner::Cluster),
-    ("backup/store", Owner::Cluster),
-    ("cluster/key-rotation", Owner::Cluster),
-    ("cluster/subnet-cursor", Owner::Cluster),
-    ("cluster/subnet-pools", Owner::Cluster),
-    ("database/full/", Owner::Cluster),
-    (crate::database::imports::PREFIX, Owner::Cluster),
-    ("database/members/", Owner::Cluster),
-    ("database/parameters/", Owner::Cluster),
-    ("database/shortages/", Owner::Cluster),
-    ("dns/challenge/", Owner::Cluster),
-    ("dns/delivery", Owner::Cluster),
-    ("dns/name/", Owner::Cluster),
-    ("dns/notify", Owner::Cluster),
-    (controls::blocks::CLUSTER_RECORDS, Owner::Cluster),
-    (controls::VERSION_KEY, Owner::Cluster),
-    ("ingress/challenge/", Owner::Cluster),
-    ("ingress/dns-provider", Owner::Cluster),
-    ("ingress/sign-in", Owner::Cluster),
-    ("ingress/ssh-key/", Owner::Cluster),
-    ("job/", Owner::Cluster),
-    ("logs/retention", Owner::Cluster),
-    ("node-failures/", Owner::Cluster),
-    ("registry/upstream/", Owner::Cluster),
-    ("rehearsal/", Owner::Cluster),
-    ("scheduler/rebalance", Owner::Cluster),
-    ("service-health/", Owner::Cluster),
-    ("sign-in/administrators", Owner::Cluster),
-    ("stack/", Owner::Cluster),
-    ("template/catalog/", Owner::Cluster),
-    ("template/files/", Owner::Cluster),
-    ("tenancy/removed/", Owner::Cluster),
-    ("tenancy/self-service", Owner::Cluster),
-    ("uptest/", Owner::Cluster),
-];
-
 pub(crate) const fn is_declared(area: &str) -> bool {
     let mut index = 0;
     while index < AREAS.len() {
@@ -161,7 +52,7 @@ impl ClusterState {
     /// The keys that name the tenant as their owner.
     pub(crate) fn keys_owned_by(&self, tenant: &TenantName) -> Vec<String> {
         let mut keys = Vec::new();
-        for &(area, owner) in AREAS {
+        for (area, owner) in owners() {
             match owner {
                 Owner::Cluster | Owner::Transient | Owner::AppAt(_) | Owner::AppInField(_) => {}
                 Owner::AppSince(level) if self.feature_level < level => {}
@@ -183,7 +74,7 @@ impl ClusterState {
         changes: &[SettingChange],
     ) -> Result<(), Rejection> {
         let tenant_field = format!("\"tenant\":\"{}\"", old.tenant);
-        for &(area, owner) in AREAS {
+        for (area, owner) in owners() {
             match owner {
                 Owner::Cluster | Owner::Transient | Owner::Tenant | Owner::TenantOf(_) => {}
                 Owner::App | Owner::AppSince(_) => {
@@ -250,7 +141,15 @@ impl ClusterState {
     }
 }
 
-fn tasks_of(state: &ClusterState, tenant: &TenantName) -> Vec<String> {
+fn owners() -> impl Iterator<Item = (&'static str, Owner)> {
+    AREAS.iter().flat_map(|&(area, owners)| owners.iter().map(move |&owner| (area, owner)))
+}
+
+pub(crate) fn network_root(app: &AppKey) -> String {
+    allowance_prefix(app).trim_end_matches('/').to_owned()
+}
+
+pub(crate) fn tasks_of(state: &ClusterState, tenant: &TenantName) -> Vec<String> {
     state.task_records_of(tenant).into_iter().map(|(key, _)| key).collect()
 }
 
@@ -261,7 +160,7 @@ struct SilenceScope {
     app: Option<AppKey>,
 }
 
-fn silences_of(state: &ClusterState, tenant: &TenantName) -> Vec<String> {
+pub(crate) fn silences_of(state: &ClusterState, tenant: &TenantName) -> Vec<String> {
     let scope_record: Record<SilenceScope> = Record::new(SILENCES);
     let mut keys = Vec::new();
     for (id, setting) in state.settings_under(SILENCES) {
@@ -288,6 +187,6 @@ mod tests {
         state.feature_level = 4;
         assert_eq!(state.keys_owned_by(&red), ["job/state/red/shop/sync"]);
         state.feature_level = 5;
-        assert_eq!(state.keys_owned_by(&red), ["job/state/red/shop/sync", "build-secrets/red/shop"]);
+        assert_eq!(state.keys_owned_by(&red), ["build-secrets/red/shop", "job/state/red/shop/sync"]);
     }
 }
