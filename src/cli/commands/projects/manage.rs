@@ -131,8 +131,8 @@ async fn run_deployed(verb: DeployedVerb, client: Client) -> anyhow::Result<Exit
         DeployedVerb::Backups(args) => return Box::pin(backups::list_or_remove(args, &client)).await,
         DeployedVerb::Restore(args) => Box::pin(backups::restore(args, &client)).await?,
         DeployedVerb::Rm(args) => {
-            let (name, apps) = find(&projects, &args.project)?;
-            return Box::pin(removal::run(name, apps, &args, &client)).await;
+            let (name, _) = find(&projects, &args.project)?;
+            return Box::pin(removal::run(name, &args, &client)).await;
         }
     }
 

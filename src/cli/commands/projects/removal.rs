@@ -1,25 +1,18 @@
 //! `nodectl project rm`: one request, and the wait until the apps are gone.
 
-use super::manage::{RmArguments, app_of};
+use super::manage::RmArguments;
 use crate::client::{Client, request};
 use crate::commands::apps::{app, volume};
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
 use crate::confirm::{self, Consent};
-use crate::failure::{Failure, from_status};
+use crate::failure::from_status;
 use crate::output::{Out, Tone, plain, say};
 use nodectl_proto::v1::project_lifecycle_client::ProjectLifecycleClient;
-use nodectl_proto::v1::repositories_client::RepositoriesClient;
 use nodectl_proto::{rpc, v1};
 use serde_json::json;
 use std::process::ExitCode;
-use tonic::Code;
 
-pub(super) async fn run(
-    name: &str,
-    apps: &[&v1::AppStatus],
-    args: &RmArguments,
-    client: &Client,
-) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(name: &str, args: &RmArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output);
     let message =
         v1::RemoveProjectRequest { tenant: String::new(), project: name.to_owned(), volumes: args.volumes };
@@ -32,12 +25,7 @@ pub(super) async fn run(
     }
 
     let mut service = ProjectLifecycleClient::new(client.channel().await?);
-    let reply = match service.remove(consent.attach(request(message.clone()))).await {
-        Err(status) if status.code() == Code::Unimplemented => {
-            remove_on_previous_release(&message, apps, client).await?
-        }
-        reply => reply.map_err(from_status)?.into_inner(),
-    };
+    let reply = service.remove(consent.attach(request(message))).await.map_err(from_status)?.into_inner();
     consent.warn_of_others(&reply.warnings);
 
     let Some(kept) = until_gone(&reply.apps, client, &out).await? else {
@@ -75,35 +63,4 @@ async fn until_gone(apps: &[String], client: &Client, out: &Out) -> anyhow::Resu
         kept.extend(volume::names_of(name, client).await);
     }
     Ok(Some(kept))
-}
-
-/// A server of version 0.7 removes only single apps. The project's secrets stay.
-async fn remove_on_previous_release(
-    message: &v1::RemoveProjectRequest,
-    apps: &[&v1::AppStatus],
-    client: &Client,
-) -> anyhow::Result<v1::RemoveProjectReply> {
-    let project = &message.project;
-    if apps.iter().any(|status| status.has_hidden_project_apps) {
-        let refusal = format!("project {project} has apps that you may not remove, so nothing was removed");
-        return Err(Failure::new(refusal).into());
-    }
-
-    let mut reply = v1::RemoveProjectReply::default();
-    if super::manage::list_apps(client).await?.apps.iter().all(|status| app_of(status) != project) {
-        let connection = v1::DisconnectRepositoryRequest { tenant: String::new(), app: project.clone() };
-        match RepositoriesClient::new(client.channel().await?).disconnect_app(request(connection)).await {
-            Ok(ended) => reply.notes.push(format!("disconnected from {}", ended.into_inner().url)),
-            Err(status) if matches!(status.code(), Code::NotFound | Code::PermissionDenied) => {}
-            Err(status) => return Err(from_status(status)),
-        }
-    }
-
-    for name in apps.iter().map(|status| app_of(status).to_owned()) {
-        let removal = v1::AppRequest { app: name.clone(), volumes: message.volumes, ..Default::default() };
-        let removed = client.apps().await?.remove(request(removal)).await.map_err(from_status)?;
-        reply.warnings.extend(removed.into_inner().notes);
-        reply.apps.push(name);
-    }
-    Ok(reply)
 }
