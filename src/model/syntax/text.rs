@@ -1,6 +1,7 @@
 //! Turns the bytes of a user's file into text. [`decode`] never fails, so that a Windows-1252 `é` in a comment does no
 //! harm; the file's reader then refuses it in a value, with [`check_values`].
 
+use encoding_rs::{DecoderResult, UTF_8};
 use std::fmt::Debug;
 
 /// Stands for bytes that are not text. Unlike U+FFFD, this noncharacter occurs in no real file, and YAML allows it.
@@ -18,21 +19,20 @@ impl InvalidBytes {
 }
 
 /// Reads UTF-8, or UTF-16 with a byte order mark, as PowerShell writes it. The mark is dropped.
-pub fn decode(bytes: &[u8]) -> String {
-    let utf16 = |unit: fn([u8; 2]) -> u16| -> String {
-        let (pairs, rest) = bytes.as_chunks();
-        let characters = char::decode_utf16(pairs.iter().copied().map(unit));
-        characters.map(|it| it.unwrap_or(INVALID)).chain(rest.iter().map(|_| INVALID)).collect()
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => {
-            let chunks = bytes.utf8_chunks();
-            chunks.flat_map(|it| it.valid().chars().chain(it.invalid().first().map(|_| INVALID))).collect()
+pub fn decode(mut bytes: &[u8]) -> String {
+    // `UTF_8.decode` would write U+FFFD, which a valid file may contain.
+    let mut decoder = UTF_8.new_decoder();
+    let mut text = String::new();
+    loop {
+        text.reserve(bytes.len() + char::MAX.len_utf8());
+        let (result, read) = decoder.decode_to_string_without_replacement(bytes, &mut text, true);
+        bytes = &bytes[read..];
+        match result {
+            DecoderResult::InputEmpty => return without_mark(&text).to_owned(),
+            DecoderResult::Malformed(..) => text.push(INVALID),
+            DecoderResult::OutputFull => {}
         }
-    };
-    without_mark(&text).to_owned()
+    }
 }
 
 /// As [`decode`], for a file without comments.
