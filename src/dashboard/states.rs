@@ -1,6 +1,7 @@
 //! Derives a word and a tone for apps, instances and nodes from API messages.
 
 use nodectl_model::instance::Exit;
+use nodectl_model::reason::Reason;
 use nodectl_proto::v1::{self, DeploymentStatus, Desired, Phase};
 use nodectl_proto::verdict::{Health, Verdict};
 use std::collections::BTreeSet;
@@ -105,12 +106,10 @@ pub(super) fn instance(instance: &v1::Instance, node: Option<&v1::Node>) -> Stat
         _ if is_leaving => (Tone::Stopped, "stopping"),
         _ if is_node_down => (Tone::Failed, "node down"),
         Phase::Stopped => (Tone::Failed, "exited"),
-        Phase::Backoff if observed.message == nodectl_model::instance::NOT_RESTARTED => {
-            match observed.failures {
-                0 => (Tone::Stopped, "completed"),
-                _ => (Tone::Failed, "exited"),
-            }
-        }
+        Phase::Backoff if observed.reasons().has(Reason::NotRestarted) => match observed.failures {
+            0 => (Tone::Stopped, "completed"),
+            _ => (Tone::Failed, "exited"),
+        },
         Phase::Backoff if observed.has_finished_run() => (Tone::Changing, "restarting"),
         Phase::Backoff => (Tone::Failed, "backoff"),
         Phase::Running if observed.ready && observed.message.is_empty() => (Tone::Ready, "ready"),
