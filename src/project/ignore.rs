@@ -2,6 +2,7 @@
 
 use super::glob;
 use super::source::normalize;
+use nodectl_model::syntax::text::check_values;
 use regex::Regex;
 use std::path::Path;
 
@@ -42,6 +43,13 @@ impl Ignore {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
+            }
+
+            // Such a pattern would match nothing, and its files would be published. Windows PowerShell's `>>` appends
+            // UTF-16 to any file, which leaves zero bytes.
+            if line.contains('\0') || check_values(line, |line| Some(line.to_owned())).is_err() {
+                let problem = "it has bytes that are not UTF-8 text: save the file as UTF-8";
+                return Err(format!("{}: {problem}", index + 1));
             }
 
             let needs_directory = line.ends_with('/');
@@ -110,6 +118,18 @@ mod tests {
         let rules = Ignore::parse_unanchored("/tmp/*\n/tmp/pids/*\n!/tmp/pids/\n!/tmp/pids/.keep").unwrap();
         assert!(rules.excludes(Path::new("tmp/pids/server.pid")));
         assert!(!rules.excludes(Path::new("tmp/pids/.keep")));
+    }
+
+    #[test]
+    fn a_pattern_in_another_encoding_is_refused_and_a_comment_is_not() {
+        let parse = |bytes: &[u8]| Ignore::parse(&nodectl_model::syntax::text::decode(bytes));
+        for bytes in [&b"tmp\ncl\xe9s.txt\n"[..], b"tmp\n.\0e\0n\0v\0\r\0\n\0"] {
+            assert_eq!(
+                parse(bytes).err().unwrap(),
+                "2: it has bytes that are not UTF-8 text: save the file as UTF-8"
+            );
+        }
+        assert!(parse(b"# cl\xe9s\n.env\n").unwrap().excludes(Path::new(".env")));
     }
 
     #[test]
