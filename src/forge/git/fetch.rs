@@ -91,7 +91,7 @@ impl Fetched {
         let object = format!("{}:{directory}/{}", self.tree.commit, hook::MANIFEST);
         // Git fails if the directory has no manifest.
         let manifest = self.tree.read(&["cat-file", "blob", &object], "").await.unwrap_or_default();
-        scope::of(directory, &String::from_utf8_lossy(&manifest))
+        scope::of(directory, &manifest)
     }
 
     /// The paths of the commit's files and submodules.

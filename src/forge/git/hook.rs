@@ -152,7 +152,8 @@ fn check_out(commit: &str, directory: &str, scratch: &Path) -> Result<(PathBuf, 
     let mut checkout = Checkout::new(commit, scratch)?;
     let manifest = confine(&checkout.root, &Path::new(directory).join(MANIFEST).to_string_lossy())?;
     // The deploy reports a manifest that cannot be read.
-    let scope = scope::of(directory, &nodectl_project::source::read_text(&manifest).unwrap_or_default());
+    let scope =
+        scope::of(directory, nodectl_project::source::read_text(&manifest).unwrap_or_default().as_bytes());
     let (mut warnings, lfs_remedy) = match fs::read(scratch.join(LINKED_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => (
             Vec::from_iter(submodule_warning(checkout.submodules.clone(), &scope)),

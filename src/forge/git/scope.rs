@@ -4,7 +4,8 @@ use nodectl_project::source::normalize;
 use std::path::Path;
 
 /// The directory that holds both `directory` and every build context of its manifest. Empty for the repository's root.
-pub(super) fn of(directory: &str, manifest: &str) -> String {
+pub(super) fn of(directory: &str, manifest: &[u8]) -> String {
+    let manifest = nodectl_model::syntax::text::decode(manifest);
     // The deploy reports an invalid manifest.
     let Ok(top) = manifest.parse::<toml::Table>().map(toml::Value::Table) else {
         return directory.to_owned();
@@ -31,7 +32,14 @@ mod tests {
             ("build.context = '../..'", ""),
             ("environment.staging.build.context = '..'", "apps"),
         ] {
-            assert_eq!(super::of("apps/api", manifest), expected, "{manifest}");
+            assert_eq!(super::of("apps/api", manifest.as_bytes()), expected, "{manifest}");
         }
+    }
+
+    #[test]
+    fn a_manifest_in_utf_16_widens_the_scope() {
+        let units = "\u{feff}build.context = '../web'".encode_utf16();
+        let manifest: Vec<u8> = units.flat_map(u16::to_le_bytes).collect();
+        assert_eq!(super::of("apps/api", &manifest), "apps");
     }
 }
