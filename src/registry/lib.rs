@@ -118,7 +118,7 @@ impl Registry {
     pub async fn respond(&self, request: &Parts, mut body: Body) -> Response<Body> {
         let reply = self.handle(request, &mut body).await;
         uploads::drain(&mut body).await;
-        reply.unwrap_or_else(error_response)
+        response_to(&request.method, reply)
     }
 
     async fn handle(&self, request: &Parts, body: &mut Body) -> Reply {
@@ -209,6 +209,12 @@ pub async fn blocking<T: Send + 'static, E: Into<Fault> + Send + 'static>(
     nodectl_base::background::blocking(|| work().map_err(Into::into), Fault::Internal).await
 }
 
+/// The server would send a body even for HEAD, which is a protocol error in HTTP/2.
+fn response_to(method: &Method, reply: Reply) -> Response<Body> {
+    let response = reply.unwrap_or_else(error_response);
+    if *method == Method::HEAD { response.map(|_| Body::empty()) } else { response }
+}
+
 fn unsupported() -> Error {
     Code::Unsupported.error("this method is not supported here")
 }
@@ -246,4 +252,19 @@ fn error_response(error: Error) -> Response<Body> {
     }
 
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http_body::Body as _;
+
+    #[test]
+    fn an_error_has_no_body_if_it_answers_head() {
+        for (method, is_empty) in [(Method::HEAD, true), (Method::GET, false)] {
+            let response = response_to(&method, Err(Code::Unauthorized.error("log in")));
+            assert_eq!(response.status(), 401);
+            assert_eq!(response.body().is_end_stream(), is_empty, "{method}");
+        }
+    }
 }
