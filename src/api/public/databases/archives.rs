@@ -239,7 +239,18 @@ impl Api {
         if request.name.is_empty() {
             let access = self.open_backup_source(&state, &request.source)?;
             let directory = state.tenant_archives(&tenant);
-            let paths = catalogue::paths(&access, self, &directory).await.map_err(store_fault)?;
+            let mut paths = catalogue::paths(&access, self, &directory).await.map_err(store_fault)?;
+            if request.source.is_empty() {
+                for (_, earlier) in self.open_earlier_stores(&state) {
+                    match timeout(FLUSH_TIMEOUT, catalogue::paths(&earlier, self, &directory)).await {
+                        Ok(Ok(found)) => paths.extend(found),
+                        _ => tracing::warn!(
+                            store = earlier.store.url,
+                            "could not list the archives in an earlier store"
+                        ),
+                    }
+                }
+            }
             let owners: BTreeSet<AppKey> =
                 paths.iter().filter_map(|path| state.archive_owner(path)).collect();
             reply.names =
