@@ -57,6 +57,8 @@ fn address(stage: &Stage) -> String {
 }
 
 fn click_action(browser: &Browser, action: &str) {
+    // The page can show a change before its dialog closes, and a script, unlike a user, can click behind that.
+    browser.until("return $('dialog[open] form') === null");
     browser.click(&format!("[data-dialog*='/do/{action}']"));
 }
 
