@@ -140,6 +140,14 @@ def postgres(browser):
     shell("await 42 nodectl db connect books -Atc 'SELECT id FROM orders'")
 
 
+def busy_server(browser):
+    """The first request for a tenant waits for its apps, and does not act as if there were none."""
+    shell("tenant_with_app slow ledger")
+    shell("node=$(cat /var/lib/nodectl/lock); kill -STOP $node; (sleep 5; kill -CONT $node) &>/dev/null &")
+    dialog = browser.run("return fetch('/ui/t/slow/do/scale?app=ledger').then((reply) => reply.text())")
+    assert "Scale ledger" in dialog, dialog
+
+
 def single_sign_on(browser):
     dashboard = "https://dash.example.com"
     issuer = services.identity_provider(dashboard)
@@ -179,6 +187,6 @@ def drain(browser):
 
 # The function of the manual's tests that starts the cluster, and the cases that share it.
 CLUSTERS = {
-    "one_node": [registry, forge, bucket, certificates, receivers, valkey, postgres, single_sign_on],
+    "one_node": [registry, forge, bucket, certificates, receivers, valkey, postgres, busy_server, single_sign_on],
     "three_nodes": [drain],
 }
