@@ -1,6 +1,7 @@
 //! Dry runs: what they name, and that they change nothing.
 
 use super::World;
+use nodectl_model::instance::Phase;
 use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1::{self, dry_runs_client::DryRunsClient};
 use prost::Message;
@@ -151,6 +152,26 @@ async fn confirmed_call_is_refused_after_a_deploy_but_not_after_a_restart() {
     world.apps().restart(v1::RestartRequest { target: "shop".into(), ..Default::default() }).await.unwrap();
     world.settle();
     assert!(world.apps().remove(confirming(&present, shop())).await.unwrap().into_inner().changed);
+}
+
+#[tokio::test]
+async fn confirmation_does_not_hold_for_a_new_app_of_the_same_name() {
+    let world = World::new().await;
+    world.deployed(SHOP).await;
+    let stale = dry_run(&world, rpc::apps::REMOVE, shop()).await.unwrap();
+
+    world.apps().remove(shop()).await.unwrap();
+    for _ in 0..5 {
+        world.plan();
+        for instance in world.store.state().instances() {
+            world.report(instance, Phase::Stopped, false, "");
+        }
+    }
+    assert!(world.store.state().apps.is_empty());
+    world.deployed(SHOP).await;
+
+    let refusal = world.apps().remove(confirming(&stale, shop())).await.unwrap_err();
+    assert!(refusal.message().starts_with("the plan has changed"), "{refusal}");
 }
 
 #[tokio::test]

@@ -71,7 +71,8 @@ impl States {
     pub fn basis(&self, mut apps: BTreeSet<AppKey>) -> String {
         let before = &self.immediate.before;
         let of_app = |key: &AppKey| {
-            let release = before.app(key).and_then(|app| app.target);
+            // An app that is removed and created again starts at v1 again.
+            let release = before.app(key).map(|app| (app.created_at, app.target));
             let volumes: Vec<_> = before.volumes_of(key).map(|record| record.created_at).collect();
             format!("{} {release:?} {volumes:?};", key.qualified())
         };
