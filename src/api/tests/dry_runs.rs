@@ -1,6 +1,8 @@
 //! Dry runs: what they name, and that they change nothing.
 
-use super::World;
+use super::{World, node_facts};
+use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::ids::{NodeId, NodeName};
 use nodectl_model::instance::Phase;
 use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1::{self, dry_runs_client::DryRunsClient};
@@ -83,6 +85,26 @@ async fn dry_run_of_a_removal_names_the_config_and_the_volume() {
             "Stops 1 instance of shop/web.",
             "Deletes COLOUR from the config of app shop.",
             "Volume shop/data.1 goes to the trash.",
+        ]
+    );
+}
+
+#[tokio::test]
+async fn dry_run_of_a_drain_names_the_volume_that_moves_and_the_app_that_restarts() {
+    let world = World::new().await;
+    world.deployed("app = 'shop'\n[process.web]\nvolumes = ['data:/data']").await;
+    let drain = v1::SetNodeModeRequest { node: "node-1".into(), draining: Some(true), ..Default::default() };
+    let alone = dry_run(&world, rpc::nodes::SET_MODE, drain.clone()).await.unwrap();
+    assert_eq!(alone.effects, ["Node node-1 is drained."]);
+
+    let name = NodeName::new("node-2").unwrap();
+    world.propose(Action::RegisterNode(NodeFacts { id: NodeId(2), name, raft_id: None, ..node_facts() }));
+    assert_eq!(
+        dry_run(&world, rpc::nodes::SET_MODE, drain).await.unwrap().effects,
+        [
+            "Volume shop/data.1 moves to another node, if one has the space.",
+            "Restarts the instances of shop that mount shop/data.1.",
+            "Node node-1 is drained.",
         ]
     );
 }

@@ -1,5 +1,6 @@
 //! The Nodes and Cluster services.
 
+use crate::public::dry_runs::{forecast, stored_work};
 use crate::{Api, Fault, StoreError, View};
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Attribute;
@@ -51,6 +52,9 @@ impl v1::nodes_server::Nodes for Api {
         };
 
         let is_drain = request.draining == Some(true);
+        if is_drain && self.is_dry_run {
+            forecast::add_effects(stored_work::of_drain(&view.state, found));
+        }
         let unsaved = if is_drain { self.drain_notes(&view.state, node).await } else { Vec::new() };
         let reply = self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
         let mut reply = v1::SetNodeModeReply { changed: reply != Reply::Unchanged, ..Default::default() };

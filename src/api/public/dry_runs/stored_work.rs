@@ -4,12 +4,14 @@ use crate::auth;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::cluster::node::Node;
 use nodectl_model::database::origin::Point;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::operation::{
     DatabasePassword, DatabaseReplacement, NodeLeave, NodeRestart, Operation, Plan, ProjectData, VolumeMove,
 };
 use nodectl_operations::backups::job::{Replacement, Task};
+use nodectl_operations::database::relocation;
 use nodectl_operations::database::replacement::named_by;
 use nodectl_operations::project_data::undo_entry;
 use nodectl_scheduler::volume_drain::groups_on;
@@ -68,11 +70,32 @@ fn of_volume_restore(state: &ClusterState, replacement: &Replacement) -> Vec<Str
         _ if replacement.is_lost => lost_data(target),
         _ => format!("The present data of volume {target} goes to the trash."),
     });
-    let mut users: BTreeSet<AppKey> = state.sharers_of(target).iter().map(|app| app.key.clone()).collect();
-    users.insert(target.app.clone());
-    users.retain(|key| state.app(key).is_some_and(|app| !app.stopped));
+    effects.extend(restarts_for(state, target));
     effects
-        .extend(visible(users).map(|apps| format!("Restarts the instances of {apps} that mount {target}.")));
+}
+
+fn restarts_for(state: &ClusterState, volume: &VolumeKey) -> Option<String> {
+    let mut users: BTreeSet<AppKey> = state.sharers_of(volume).iter().map(|app| app.key.clone()).collect();
+    users.insert(volume.app.clone());
+    users.retain(|key| state.app(key).is_some_and(|app| !app.stopped));
+    visible(users).map(|apps| format!("Restarts the instances of {apps} that mount {volume}."))
+}
+
+/// The moves of data that the leader starts for a drain. The scheduler's simulation has none of them.
+pub(crate) fn of_drain(state: &ClusterState, node: &Node) -> Vec<String> {
+    let mut groups = groups_on(state, node);
+    groups.retain(|group| group.is_wanted(state) && group.obstacle().is_none());
+
+    let mut effects = Vec::new();
+    for record in groups.iter().flat_map(|group| &group.volumes) {
+        effects.push(format!("Volume {} moves to another node, if one has the space.", record.key));
+        effects.extend(restarts_for(state, &record.key));
+    }
+    for database in relocation::databases_on(state, node.id) {
+        if relocation::obstacle(state, database, node.id).is_none() {
+            effects.push(format!("The member of database {} moves to another node.", database.key));
+        }
+    }
     effects
 }
 
