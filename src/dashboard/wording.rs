@@ -15,6 +15,12 @@ const PHRASES: [(&str, &str); 9] = [
     ),
     ("; a time without an offset is in UTC", ""),
 ];
+/// For a flag that stands for a cleared box, such as `--no-deploy`. Naming the box alone would advise the opposite.
+const CLEARED_PHRASES: [(&str, &str); 3] = [
+    ("with FLAG", "with FLAG cleared"),
+    ("leave out FLAG", "tick FLAG"),
+    ("FLAG saves", "clearing FLAG saves"),
+];
 /// The words that tell people to give a flag.
 const VERBS: [&str; 4] = ["add", "give", "pass", "use"];
 
@@ -46,6 +52,13 @@ pub(super) fn for_dialog(message: &str, controls: &[Control]) -> String {
 }
 
 fn name_controls(text: &str, controls: &[Control]) -> String {
+    let mut text = text.to_owned();
+    for Control { flag, .. } in controls.iter().filter(|control| control.verb == "clear") {
+        for (advice, replacement) in CLEARED_PHRASES {
+            text = text.replace(&advice.replace("FLAG", flag), &replacement.replace("FLAG", flag));
+        }
+    }
+
     let mut words: Vec<String> = Vec::new();
     let mut follows_flag = false;
     for word in text.split(' ') {
@@ -77,11 +90,18 @@ mod tests {
         let controls = [
             Control { flag: "--force".into(), verb: "tick", label: "Supersede".into() },
             Control { flag: "--as".into(), verb: "fill in", label: "Variable".into() },
+            Control { flag: "--no-deploy".into(), verb: "clear", label: "Deploy now".into() },
         ];
         for (message, expected) in [
             ("v2 is in progress: wait, or use --force", "v2 is in progress: wait, or tick “Supersede”"),
             ("it is taken: add --as VARIABLE, or detach", "it is taken: fill in “Variable”, or detach"),
             ("it has a volume (--force strands it)", "it has a volume (“Supersede” strands it)"),
+            ("save it with --no-deploy, or wait", "save it with “Deploy now” cleared, or wait"),
+            (
+                "only a rollout removes it: leave out --no-deploy",
+                "only a rollout removes it: tick “Deploy now”",
+            ),
+            ("--no-deploy saves it", "clearing “Deploy now” saves it"),
             ("use --force-all or --other", "use --force-all or --other"),
             (
                 "run `nodectl deploy --force`, or add --force",
