@@ -19,6 +19,15 @@ def registry(browser):
     shell(f"await 'Hello' curl -s -H 'Host: blog.localhost' http://{HOST}")
 
 
+def typed_text(browser):
+    shell("nodectl deploy --image shop:1.4 --name notes")
+    command = "bin/server  since=2020-01-02T03:04:05Z"
+    browser.dialog("apps/notes?tab=settings", "settings?app=notes&process=web")
+    browser.fill("dialog form", {"key.web.command": command})
+    browser.sees(command, within="dialog [data-plan]")
+    browser.sees(command, within="dialog [data-cli]")
+
+
 def forge(browser):
     token = services.forge()
     url = f"http://{HOST}:3000/ann/wiki.git"
@@ -187,6 +196,6 @@ def drain(browser):
 
 # The function of the manual's tests that starts the cluster, and the cases that share it.
 CLUSTERS = {
-    "one_node": [registry, forge, bucket, certificates, receivers, valkey, postgres, busy_server, single_sign_on],
+    "one_node": [registry, typed_text, forge, bucket, certificates, receivers, valkey, postgres, busy_server, single_sign_on],
     "three_nodes": [drain],
 }

@@ -15,11 +15,12 @@ export function fieldsOf(form) {
 }
 
 /**
- * Writes the server's times in the browser's time zone, except in commands and attributes.
+ * Writes the server's times in the browser's time zone, except in commands, values and attributes.
  * @param {string} text
  */
 export function withLocalTimes(text) {
-  return text.replace(/(?<!"|--\w+ )\d{4}-\d\d-\d\dT[\d:]{8}(\.\d+)?Z/g, (time, fraction) => {
+  return text.replace(/<code>[^<]*|(?<!"|--\w+ )\d{4}-\d\d-\d\dT[\d:]{8}(\.\d+)?Z/g, (time, fraction) => {
+    if (time.startsWith("<code>")) return time;
     const local = new Date(time).toLocaleString();
     return fraction ? local.replace(/\d[:.]\d\d[:.]\d\d(?![.\d])/, `$&${fraction}`) : local;
   });
