@@ -28,6 +28,18 @@ def typed_text(browser):
     browser.sees(command, within="dialog [data-cli]")
 
 
+def stale_plan(browser):
+    browser.open("new?from=image")
+    browser.submit("main form", image="shop:1.4", app="race", port="8080")
+    browser.sees("Creates the app race.", within="dialog")
+    browser.sees("process.web.port", within="dialog")
+
+    shell("nodectl deploy --image shop:1.4 --name race --port 8080")
+    browser.submit()
+    browser.sees("the plan has changed", within="dialog")
+    browser.until("return !/Creates the app|process.web.port/.test($('dialog').innerText)")
+
+
 def forge(browser):
     token = services.forge()
     url = f"http://{HOST}:3000/ann/wiki.git"
@@ -196,6 +208,18 @@ def drain(browser):
 
 # The function of the manual's tests that starts the cluster, and the cases that share it.
 CLUSTERS = {
-    "one_node": [registry, typed_text, forge, bucket, certificates, receivers, valkey, postgres, busy_server, single_sign_on],
+    "one_node": [
+        registry,
+        typed_text,
+        stale_plan,
+        forge,
+        bucket,
+        certificates,
+        receivers,
+        valkey,
+        postgres,
+        busy_server,
+        single_sign_on,
+    ],
     "three_nodes": [drain],
 }

@@ -40,6 +40,7 @@ export function offerConsents(form, refusal) {
 export class Plan {
   /** The fingerprint of the plan on the screen. Empty if the action may go ahead without one. */
   #fingerprint = "";
+  #firstFingerprint = "";
   #requests = 0;
   #timer = 0;
   /** The last request. The next one waits for it, because a plan may be slow and costly. */
@@ -110,6 +111,11 @@ export class Plan {
     if (reply.isRefused) offerConsents(this.form, text);
     // The button's error already says it.
     if (this.error?.textContent && text === `No plan: ${this.error.textContent}`) this.region?.replaceChildren();
+    // This part is drawn once, and would contradict a later plan.
+    if (reply.fingerprint && reply.fingerprint !== NO_PLAN) {
+      this.#firstFingerprint ||= reply.fingerprint;
+      if (reply.fingerprint !== this.#firstFingerprint) this.form.querySelector("[data-first-plan]")?.remove();
+    }
     this.#fingerprint = reply.fingerprint ?? (this.isUrgent ? "" : NO_PLAN);
     this.form.removeAttribute("data-outdated");
   }

@@ -161,7 +161,7 @@ fn deploys_and_follows_in_a_browser(stage: &Stage, browser: &Browser, url: &str)
     browser.fill("[name=port]", "8080");
     browser.until("return $('#connection').textContent === 'Live'");
     browser.click("main form .primary");
-    browser.sees("Plan for shop v1");
+    browser.sees("Plan for shop");
     assert!(!stage.ok_at("node-1", &["app", "ls"]).contains("shop"));
     browser.until("return $('dialog form').dataset.outdated === undefined");
     browser.click("dialog [type=submit]");

@@ -68,7 +68,7 @@ async fn plan_dialog(context: &Context) -> Result<(String, Outcome), Status> {
 
     let mut next = context.clone();
     next.fields.0.insert("request".to_owned(), BASE64URL_NOPAD.encode(&request.encode_to_vec()));
-    next.fields.0.insert("title".to_owned(), format!("Plan for {} v{}", plan.app, plan.release));
+    next.fields.0.insert("title".to_owned(), format!("Plan for {}", plan.app));
     let mut form = Form::opening(&next);
     form.show(describe(&plan));
     deploy(&mut form)?;
@@ -142,7 +142,7 @@ fn describe(plan: &v1::PlanReply) -> Markup {
         @if plan.compared_with.is_some() {
             p class="banner" { (plan.app) " already exists." }
         } @else {
-            (widgets::differences(&plan.differences))
+            div data-first-plan { (widgets::differences(&plan.differences)) }
         }
         @if !plan.unplaced.is_empty() {
             div class="banner" { "These cannot be placed yet:" (widgets::list(&plan.unplaced)) }
