@@ -91,7 +91,7 @@ impl At {
         let Some(time) = self.timestamp().filter(|_| self.offset != Offset::UTC) else { return utc };
         let zone =
             if local.to_offset(time) == self.offset { local.clone() } else { TimeZone::fixed(self.offset) };
-        format!("{utc} ({})", time.to_zoned(zone).strftime("%Y-%m-%d %H:%M:%S %Z"))
+        format!("{utc} ({})", time.to_zoned_datetime(zone).strftime("%Y-%m-%d %H:%M:%S %Z"))
     }
 
     /// `None` for the newest data.

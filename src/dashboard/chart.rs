@@ -1,7 +1,7 @@
 //! The markup and the data of charts. `assets/charts.js` draws them with uPlot.
 
 use crate::widgets::{self, Bytes, number};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1::{GaugeSeries, HistoryMark, UsageFigures, UsagePoint};
 use serde_json::json;
 
@@ -70,7 +70,7 @@ impl Metric {
 }
 
 impl Charts<'_> {
-    pub fn render(&self, metrics: &[Metric]) -> Markup {
+    pub fn render(&self, metrics: &[Metric]) -> Html {
         let points = with_gaps(self.points, self.step_ms);
         let times: Vec<u64> = points.iter().map(|point| point.at_ms).collect();
         let marks: Vec<_> = self
@@ -100,12 +100,12 @@ impl Charts<'_> {
     }
 }
 
-fn metric_figure(metric: &Metric, points: &[UsagePoint]) -> Markup {
+fn metric_figure(metric: &Metric, points: &[UsagePoint]) -> Html {
     let values: Vec<_> = points.iter().map(|point| point.figures.as_ref().and_then(metric.value)).collect();
     figure(metric.title, metric.unit, metric.limit, &values)
 }
 
-fn gauge_figure(gauge: &GaugeSeries, points: &[UsagePoint], step_ms: u64) -> Markup {
+fn gauge_figure(gauge: &GaugeSeries, points: &[UsagePoint], step_ms: u64) -> Html {
     // A volume is measured less often than once a step, and keeps its size until the next measurement.
     let (title, unit, valid_ms) = match gauge.kind.as_str() {
         "volume" => (format!("Volume {}", gauge.name), Unit::Bytes, u64::MAX),
@@ -121,7 +121,7 @@ fn gauge_figure(gauge: &GaugeSeries, points: &[UsagePoint], step_ms: u64) -> Mar
     figure(&title, unit, (gauge.limit > 0).then_some(("limit", gauge.limit)), &values)
 }
 
-fn figure(title: &str, unit: Unit, limit: Option<(&str, u64)>, values: &[Option<f64>]) -> Markup {
+fn figure(title: &str, unit: Unit, limit: Option<(&str, u64)>, values: &[Option<f64>]) -> Html {
     let peak = values.iter().flatten().copied().reduce(f64::max);
     let summary = peak.map_or("no data".to_owned(), |peak| format!("peak {}", unit.format(peak)));
     let series = json!({"unit": unit.name(), "values": values, "limit": limit.map(|it| it.1)});

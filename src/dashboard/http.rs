@@ -4,7 +4,7 @@ use super::sign_in::{HOST_COOKIE, OwnHost};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
-use maud::Markup;
+use maud::Html;
 use nodectl_model::sign_in::signed;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -178,7 +178,7 @@ pub(super) fn response(status: StatusCode, content_type: &'static str, body: Bod
     response
 }
 
-pub(super) fn html(status: StatusCode, markup: Markup) -> Response<Body> {
+pub(super) fn html(status: StatusCode, markup: Html) -> Response<Body> {
     response(status, "text/html; charset=utf-8", Body::new(markup.into_string()))
 }
 

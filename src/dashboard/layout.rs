@@ -2,7 +2,7 @@
 
 use super::pages::{Context, Page};
 use super::{scope, widgets};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use nodectl_proto::v1::TenantRole;
 use std::collections::BTreeSet;
 
@@ -33,11 +33,11 @@ const NAVIGATION: [(&str, Pages); 7] = [
 ];
 
 /// Identifies the content of a part.
-pub(super) fn hash(part: &Markup) -> String {
-    hex::encode(&blake3::hash(part.0.as_bytes()).as_bytes()[..6])
+pub(super) fn hash(part: &Html) -> String {
+    hex::encode(&blake3::hash(part.clone().into_string().as_bytes()).as_bytes()[..6])
 }
 
-pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String>) -> Markup {
+pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String>) -> Html {
     let (identity, scope) = (context.identity(), context.scope());
     let current = match context.path.split('/').next().unwrap_or_default() {
         "new" | "projects" | "tasks" | "builds" => "apps",
@@ -95,7 +95,7 @@ pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String
 }
 
 /// Shows nothing to those who have only the default tenant.
-fn switcher(open: &str, tenants: &BTreeSet<String>) -> Markup {
+fn switcher(open: &str, tenants: &BTreeSet<String>) -> Html {
     html! {
         @if tenants.len() > 1 {
             select id="tenant" aria-label="Tenant" autocomplete="off" {
@@ -108,7 +108,7 @@ fn switcher(open: &str, tenants: &BTreeSet<String>) -> Markup {
 }
 
 /// The page for a tenant that the viewer cannot open.
-pub(super) fn denied(reason: &str) -> Markup {
+pub(super) fn denied(reason: &str) -> Html {
     let body = html! {
         main class="login" {
             (brand())
@@ -120,11 +120,11 @@ pub(super) fn denied(reason: &str) -> Markup {
     shell("No access", body)
 }
 
-pub(super) fn brand() -> Markup {
+pub(super) fn brand() -> Html {
     html! { span class="brand" { img src="/ui/assets/icon.svg" alt="" width="18" height="18"; "nodectl" } }
 }
 
-pub(super) fn shell(title: &str, body: Markup) -> Markup {
+pub(super) fn shell(title: &str, body: Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {

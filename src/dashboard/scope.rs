@@ -4,7 +4,7 @@
 //! in another. Pages write links and commands without it, and [`Scope::apply`] adds it.
 
 use super::PREFIX;
-use maud::{Markup, PreEscaped};
+use maud::Html;
 
 const LINK_ATTRIBUTES: [&str; 3] = ["href", "action", "data-dialog"];
 
@@ -45,7 +45,7 @@ impl Scope<'_> {
 
     /// Adds the tenant to links and to `data-command` elements. Text from users cannot match, because
     /// its quotes and angle brackets are escaped.
-    pub fn apply(&self, markup: Markup) -> Markup {
+    pub fn apply(&self, markup: Html) -> Html {
         if !is_name(self.tenant) || (!self.is_in_url && self.tenant == "default") {
             return markup;
         }
@@ -61,7 +61,7 @@ impl Scope<'_> {
             html = html.replace(&format!("=\"{base}/t/"), &format!("=\"{PREFIX}/t/"));
         }
 
-        PreEscaped(html)
+        Html::from_already_escaped(html)
     }
 }
 
@@ -88,12 +88,15 @@ mod tests {
             }
         };
 
-        let scoped = Scope { tenant: "billing", is_in_url: true }.apply(page()).0;
+        let scoped = Scope { tenant: "billing", is_in_url: true }.apply(page()).into_string();
         for expected in ["\"/ui/t/billing/apps\"", "\"/ui/t/other/\"", ">nodectl --tenant billing app ls<"] {
             assert!(scoped.contains(expected), "{scoped}");
         }
 
         assert_eq!(scoped.matches("billing").count(), 2, "{scoped}");
-        assert_eq!(Scope { tenant: "default", is_in_url: false }.apply(page()).0, page().0);
+        assert_eq!(
+            Scope { tenant: "default", is_in_url: false }.apply(page()).into_string(),
+            page().into_string()
+        );
     }
 }

@@ -5,7 +5,7 @@ use super::layout::{brand, shell};
 use super::{Dashboard, widgets};
 use ::http::request::Parts;
 use ::http::{HeaderValue, Method, Response, StatusCode, header};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 use std::time::Duration;
 use tonic::body::Body;
@@ -160,7 +160,7 @@ pub fn json_reply(status: StatusCode, value: &serde_json::Value) -> Response<Bod
     http::harden(http::response(status, "application/json", Body::new(value.to_string())))
 }
 
-pub(super) fn copyable(secret: &str) -> Markup {
+pub(super) fn copyable(secret: &str) -> Html {
     html! { p class="command" { code { (secret) } button type="button" class="quiet" data-copy { "Copy" } } }
 }
 
@@ -170,11 +170,11 @@ fn sentence(message: &str) -> String {
     format!("{first}{}.", characters.as_str())
 }
 
-fn page(title: &str, content: Markup) -> Markup {
+fn page(title: &str, content: Html) -> Html {
     shell(title, html! { main class="login" { (brand()) h1 { (title) } (content) } })
 }
 
-fn login(is_loopback: bool, provider: Option<String>, notice: &str) -> Markup {
+fn login(is_loopback: bool, provider: Option<String>, notice: &str) -> Html {
     let has_provider = provider.is_some();
     let content = html! {
         @if let Some(url) = provider {
@@ -204,7 +204,7 @@ fn login(is_loopback: bool, provider: Option<String>, notice: &str) -> Markup {
 }
 
 /// Only the button uses the invitation up, so a link preview or a mail scanner cannot.
-fn invitation(current_name: &str) -> Markup {
+fn invitation(current_name: &str) -> Html {
     let content = html! {
         form id="invitation" class="fields" method="post" action="/ui/login" {
             p class="error" role="alert" {}
@@ -225,7 +225,7 @@ fn invitation(current_name: &str) -> Markup {
     page("You are invited", content)
 }
 
-fn welcome(key: &str) -> Markup {
+fn welcome(key: &str) -> Html {
     let content = html! {
         p {
             "This browser stays logged in for up to 30 days, while your role lasts. After that, after logging out, or on another device, "
@@ -239,7 +239,7 @@ fn welcome(key: &str) -> Markup {
     page("Welcome", content)
 }
 
-fn sign_out() -> Markup {
+fn sign_out() -> Html {
     let content = html! {
         form class="fields" method="post" action="/ui/logout" {
             p { "This ends your session in the dashboard, and in the apps that you signed in to with it." }

@@ -1,7 +1,7 @@
 //! Pieces of HTML that several pages use. maud escapes every value in them.
 
 use super::states::{State, Tone};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1;
 use tonic::Status;
 
@@ -10,16 +10,16 @@ pub(super) use nodectl_model::resources::Bytes;
 /// Longer tables show their most important rows, and a filter finds the others.
 pub(super) const ROWS_MAX: usize = 100;
 
-pub(super) fn badge((tone, word): (Tone, &str)) -> Markup {
+pub(super) fn badge((tone, word): (Tone, &str)) -> Html {
     html! { span class={ "badge " (tone.name()) } { i {} (word) } }
 }
 
-pub(super) fn app_badge(status: &nodectl_proto::v1::AppStatus) -> Markup {
+pub(super) fn app_badge(status: &nodectl_proto::v1::AppStatus) -> Html {
     let (tone, label) = crate::states::app(status);
     badge((tone, &label))
 }
 
-pub(super) fn word_badge(word: &str) -> Markup {
+pub(super) fn word_badge(word: &str) -> Html {
     badge((Tone::of(word), &word.replace('_', " ")))
 }
 
@@ -27,22 +27,18 @@ pub(super) fn outcome(has_passed: bool) -> State {
     if has_passed { (Tone::Ready, "passed") } else { (Tone::Failed, "failed") }
 }
 
-pub(super) fn section(title: &str, actions: Markup, body: Markup) -> Markup {
+pub(super) fn section(title: &str, actions: Html, body: Html) -> Html {
     html! { section { header { h2 { (title) } div class="actions" { (actions) } } (body) } }
 }
 
-pub(super) fn heading(title: &str, details: Markup, actions: Markup) -> Markup {
+pub(super) fn heading(title: &str, details: Html, actions: Html) -> Html {
     html! {
         div class="heading" { h1 { (title) } div class="facts" { (details) } div class="actions" { (actions) } }
     }
 }
 
 /// The first rows as a table, or `empty` if there are none. A row is a `tr` with an id.
-pub(super) fn table(
-    columns: &[&str],
-    empty: &str,
-    rows: &mut dyn ExactSizeIterator<Item = Markup>,
-) -> Markup {
+pub(super) fn table(columns: &[&str], empty: &str, rows: &mut dyn ExactSizeIterator<Item = Html>) -> Html {
     let total = rows.len();
     html! {
         @if total == 0 {
@@ -63,11 +59,11 @@ pub(super) fn table(
     }
 }
 
-pub(super) fn omitted(total: usize, shown: usize) -> Markup {
+pub(super) fn omitted(total: usize, shown: usize) -> Html {
     html! { @if total > shown { p class="dim omitted" { "Showing " (shown) " of " (total) "." } } }
 }
 
-pub(super) fn list(lines: &[String]) -> Markup {
+pub(super) fn list(lines: &[String]) -> Html {
     html! {
         @if !lines.is_empty() {
             ul class="lines" { @for line in lines.iter().take(ROWS_MAX) { li { (prose(line)) } } }
@@ -77,7 +73,7 @@ pub(super) fn list(lines: &[String]) -> Markup {
 }
 
 /// A message from the API, with its `commands` set as code.
-pub(super) fn prose(text: &str) -> Markup {
+pub(super) fn prose(text: &str) -> Html {
     let text = crate::wording::for_browser(text);
     html! { @for (index, piece) in text.split('`').enumerate() { @if index % 2 == 1 { code { (piece) } } @else { (piece) } } }
 }
@@ -91,19 +87,19 @@ pub(super) fn as_warning(text: &str) -> String {
 }
 
 /// The lines of a result, with its warnings as banners.
-pub(super) fn message(text: &str) -> Markup {
+pub(super) fn message(text: &str) -> Html {
     html! { @for line in text.lines() { p class=[is_warning(line).then_some("banner")] { (prose(line)) } } }
 }
 
 /// A field for a name, an address or a quantity.
-pub(super) fn input(label: &str, name: &str, value: &str, placeholder: &str, is_required: bool) -> Markup {
+pub(super) fn input(label: &str, name: &str, value: &str, placeholder: &str, is_required: bool) -> Html {
     html! { label {
         (label) input name=(name) value=(value) placeholder=(placeholder) required[is_required] spellcheck="false"
             autocomplete="off" autocapitalize="off";
     } }
 }
 
-pub(super) fn secret_input(label: &str, name: &str, placeholder: &str) -> Markup {
+pub(super) fn secret_input(label: &str, name: &str, placeholder: &str) -> Html {
     html! { label {
         (label) input class="secret" name=(name) placeholder=(placeholder) spellcheck="false" autocomplete="off"
             autocapitalize="off";
@@ -111,17 +107,17 @@ pub(super) fn secret_input(label: &str, name: &str, placeholder: &str) -> Markup
 }
 
 /// A failed read takes the place of its section, not of the page.
-pub(super) fn unavailable(error: &Status) -> Markup {
+pub(super) fn unavailable(error: &Status) -> Html {
     html! { p class="empty" { (badge((Tone::Degraded, "unavailable"))) " " (prose(error.message())) } }
 }
 
 /// The browser rewrites it as an age.
-pub(super) fn time(at_ms: u64) -> Markup {
+pub(super) fn time(at_ms: u64) -> Html {
     html! { time datetime=(rfc_3339(at_ms)) { (rfc_3339(at_ms)) } }
 }
 
 /// The browser rewrites it in its own zone.
-pub(super) fn local_time(at_ms: u64) -> Markup {
+pub(super) fn local_time(at_ms: u64) -> Html {
     html! { time datetime=(rfc_3339(at_ms)) data-local { (rfc_3339(at_ms)) } }
 }
 
@@ -137,23 +133,23 @@ pub(super) fn url(path: &str, parameters: &[(&str, &str)]) -> String {
     format!("/ui/{path}{}{query}", if query.is_empty() { "" } else { "?" })
 }
 
-pub(super) fn link(section: &str, name: &str) -> Markup {
+pub(super) fn link(section: &str, name: &str) -> Html {
     html! { a href={ "/ui/" (section) "/" (name) } { (name) } }
 }
 
 /// Links only to web addresses, because a `javascript:` URL would run.
-pub(super) fn external_link(address: &str, text: &str) -> Markup {
+pub(super) fn external_link(address: &str, text: &str) -> Html {
     let is_web = address.starts_with("https://") || address.starts_with("http://");
     html! { @if is_web { a href=(address) target="_blank" rel="noreferrer" { (text) } } @else { (address) } }
 }
 
 /// A search box that keeps its text in the URL as `q`.
-pub(super) fn filter(label: &str, value: &str) -> Markup {
+pub(super) fn filter(label: &str, value: &str) -> Html {
     html! { input type="search" id="filter" aria-label=(label) placeholder=(label) value=(value); }
 }
 
 /// Links that switch between views of a page: label, URL, and whether it is the current one.
-pub(super) fn tabs(label: &str, tabs: &mut dyn Iterator<Item = (&str, String, bool)>) -> Markup {
+pub(super) fn tabs(label: &str, tabs: &mut dyn Iterator<Item = (&str, String, bool)>) -> Html {
     html! { nav class="tabs" aria-label=(label) {
         @for (text, href, is_current) in tabs {
             a href=(href) aria-current=[is_current.then_some("page")] { (text) }
@@ -162,7 +158,7 @@ pub(super) fn tabs(label: &str, tabs: &mut dyn Iterator<Item = (&str, String, bo
 }
 
 /// The area that `logs.js` fills.
-pub(super) fn log_view() -> Markup {
+pub(super) fn log_view() -> Html {
     html! { div id="logs" data-keep {
         p id="log-notice" role="status" {}
         div id="log-lines" tabindex="0" role="log" aria-live="off" aria-label="Log lines" {}
@@ -177,21 +173,21 @@ pub(super) fn log_view() -> Markup {
     } }
 }
 
-pub(super) fn meter(label: &str, used: u64, capacity: u64) -> Markup {
+pub(super) fn meter(label: &str, used: u64, capacity: u64) -> Html {
     let percent = (u128::from(used) * 100).checked_div(capacity.into()).unwrap_or(0);
     html! { span class="meter" { progress max="100" value=(percent) aria-label=(label) {} (percent) "%" } }
 }
 
 /// A command to copy. It gets the page's tenant, unless it names one.
-pub(super) fn command(text: &str) -> Markup {
+pub(super) fn command(text: &str) -> Html {
     command_line(text, !text.starts_with("nodectl --tenant ") && !text.starts_with("nodectl tenant "))
 }
 
-pub(super) fn verbatim_command(text: &str) -> Markup {
+pub(super) fn verbatim_command(text: &str) -> Html {
     command_line(text, false)
 }
 
-fn command_line(text: &str, needs_tenant: bool) -> Markup {
+fn command_line(text: &str, needs_tenant: bool) -> Html {
     html! {
         p class="command" {
             span class="dim" { "CLI" } code data-command[needs_tenant] { (text) }
@@ -201,7 +197,7 @@ fn command_line(text: &str, needs_tenant: bool) -> Markup {
 }
 
 /// A command beside the title of a section.
-pub(super) fn hint(text: &str) -> Markup {
+pub(super) fn hint(text: &str) -> Html {
     html! { code class="dim" data-command { (text) } }
 }
 
@@ -230,7 +226,7 @@ pub(super) fn number(value: f64) -> String {
     if decimals == 0 { text } else { text.trim_end_matches('0').trim_end_matches('.').to_owned() }
 }
 
-pub(super) fn differences(differences: &[v1::PlanDifference]) -> Markup {
+pub(super) fn differences(differences: &[v1::PlanDifference]) -> Html {
     let value = |value: &Option<String>, origin: &Option<String>| {
         html! {
             @if let Some(value) = value { code { (value) } } @else { span class="dim" { "unset" } }
@@ -253,8 +249,8 @@ mod tests {
 
     #[test]
     fn user_text_is_escaped() {
-        assert_eq!(prose("<b> `<i>`").0, "&lt;b&gt; <code>&lt;i&gt;</code>");
-        assert_eq!(external_link("javascript:alert(1)", "runbook").0, "javascript:alert(1)");
+        assert_eq!(prose("<b> `<i>`").into_string(), "&lt;b&gt; <code>&lt;i&gt;</code>");
+        assert_eq!(external_link("javascript:alert(1)", "runbook").into_string(), "javascript:alert(1)");
         assert_eq!(url("do/x", &[("a", "b&c=\"d"), ("e", "")]), "/ui/do/x?a=b%26c%3D%22d");
         assert_eq!(quote("a; b"), "'a; b'");
     }

@@ -17,7 +17,7 @@ use syn::{FnArg, Ident, ImplItem, ImplItemFn, ItemImpl, Path, ReturnType, Type, 
 #[proc_macro_attribute]
 pub fn async_impl(_arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
-    let Some((_, trait_path, _)) = block.trait_.clone() else {
+    let Some((trait_path, _)) = block.trait_.clone() else {
         return quote!(compile_error!("async_impl needs the implementation of a trait");).into();
     };
 
@@ -45,7 +45,7 @@ fn borrows_only_self(method: &ImplItemFn) -> bool {
     let types = argument_types(method);
     let has_borrowed_argument = quote!(#(#types)*).to_string().contains(['&', '\'']);
     let has_shared_self =
-        method.sig.receiver().is_some_and(|it| it.reference.is_some() && it.mutability.is_none());
+        method.sig.receiver().is_some_and(|it| matches!(it.kind, syn::ReceiverKind::Reference(_, _, None)));
 
     method.sig.asyncness.is_some()
         && method.sig.generics.params.is_empty()

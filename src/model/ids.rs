@@ -61,16 +61,24 @@ macro_rules! label {
 
 label!(
     /// A team's namespace for apps, images, config and secrets.
-    TenantName, "tenant");
+    TenantName,
+    "tenant"
+);
 label!(
     /// The user-chosen name of an app.
-    AppName, "app");
+    AppName,
+    "app"
+);
 label!(
     /// One kind of program of an app: `web`, `worker`.
-    ProcessName, "process");
+    ProcessName,
+    "process"
+);
 label!(
     /// A node's display name; its identity is the [`NodeId`].
-    NodeName, "node");
+    NodeName,
+    "node"
+);
 
 impl NodeName {
     /// The default name of a node on the host `name`: a DNS label, or `node-1` if the name is unusable.
@@ -85,13 +93,19 @@ impl NodeName {
 
 label!(
     /// A failure domain.
-    Zone, "zone");
+    Zone,
+    "zone"
+);
 label!(
     /// The name of a secret, whose value is never displayed.
-    SecretName, "secret");
+    SecretName,
+    "secret"
+);
 label!(
     /// A config that several apps share.
-    ConfigSetName, "config set");
+    ConfigSetName,
+    "config set"
+);
 
 impl TenantName {
     /// The tenant that always exists, and that administrators act in unless they name another.
@@ -167,16 +181,20 @@ macro_rules! number {
 
 number!(
     /// One copy of a process bound to a node; from a counter in the state, never reused.
-    InstanceId(u64));
+    InstanceId(u64)
+);
 number!(
     /// A release of an app: 1, 2, 3 …; shown as `v3`.
-    ReleaseNumber(u64));
+    ReleaseNumber(u64)
+);
 number!(
     /// A rollout; from a counter in the state.
-    DeploymentId(u64));
+    DeploymentId(u64)
+);
 number!(
     /// One incarnation of a server's store, from a counter in the state.
-    RaftId(u64));
+    RaftId(u64)
+);
 
 /// A node's identity: random, issued once, independent of its addresses and its name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -65,7 +65,7 @@ pub struct Expect {
 }
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(nodectl_base::outbound::tls::provider())
 }
 
 /// TLS configuration for a listener. If `require_certificate` is false, clients without a certificate are

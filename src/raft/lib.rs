@@ -17,6 +17,7 @@ mod batch;
 mod error;
 mod forward;
 mod handle;
+mod heartbeats;
 mod hub;
 mod leader_monitor;
 mod machine;
@@ -34,7 +35,6 @@ mod skipped;
 mod storage;
 #[cfg(test)]
 mod tests;
-mod timers;
 pub mod transitions;
 mod types;
 mod wal;

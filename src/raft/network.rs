@@ -3,8 +3,8 @@
 
 use super::storage::snapshot::SnapshotFile;
 use super::types::{
-    LogId, Member, TypeConfig, Vote, append_to_wire, log_id_to_wire, optional_log_id,
-    stored_membership_to_wire, vote_from_wire, vote_to_wire,
+    Member, TypeConfig, Vote, append_to_wire, log_id_to_wire, optional_log_id, stored_membership_to_wire,
+    vote_from_wire, vote_to_wire,
 };
 use futures_util::{Stream, StreamExt};
 use nodectl_model::backoff::Backoff;
@@ -16,7 +16,7 @@ use openraft::alias::SnapshotOf;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend, RaftNetworkV2};
@@ -42,7 +42,7 @@ const CHUNKS_AHEAD: usize = 8;
 
 type BoxStream<'s, T> = Pin<Box<dyn Stream<Item = T> + Send + 's>>;
 type BoxFuture<'s, T> = Pin<Box<dyn Future<Output = T> + Send + 's>>;
-type Appended = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
+type Appended = AppendResult<TypeConfig>;
 
 /// Creates the client for each server. `dialer` is `None` in a cluster without networking.
 #[derive(Clone)]
@@ -165,10 +165,10 @@ pub(super) fn appended(reply: v1::AppendReply) -> Result<Appended, String> {
         Some(Reply::Matched(matched)) => Ok(optional_log_id(matched.last).map_err(|e| e.to_string())?),
         Some(Reply::Conflict(at)) => {
             let at = super::types::log_id_from_wire(at).map_err(|e| e.to_string())?;
-            Err(StreamAppendError::Conflict(at))
+            Err(AppendError::Conflict { log_id: at, hint: None })
         }
         Some(Reply::HigherVote(vote)) => {
-            Err(StreamAppendError::HigherVote(vote_from_wire(vote).map_err(|e| e.to_string())?))
+            Err(AppendError::HigherVote(vote_from_wire(vote).map_err(|e| e.to_string())?))
         }
         None => return Err("it is empty".into()),
     })
@@ -181,15 +181,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<Appended, RPCError<TypeConfig>> {
         let mut responses = self.stream_append(futures_util::stream::iter([request]), option).await?;
-        match responses.next().await {
-            Some(Ok(Ok(_))) => Ok(AppendEntriesResponse::Success),
-            Some(Ok(Err(StreamAppendError::Conflict(_)))) => Ok(AppendEntriesResponse::Conflict),
-            Some(Ok(Err(StreamAppendError::HigherVote(vote)))) => Ok(AppendEntriesResponse::HigherVote(vote)),
-            Some(Err(error)) => Err(error),
-            None => Err(malformed("it is missing")),
-        }
+        responses.next().await.ok_or_else(|| malformed("it is missing"))?
     }
 
     fn stream_append<'s, S>(
@@ -398,7 +392,7 @@ impl Peer {
             to: self.raft_id,
             vote: Some(vote_to_wire(&request.vote)),
             last: request.last_log_id.as_ref().map(log_id_to_wire),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
             pre,
             unreachable_leader: None,
         };

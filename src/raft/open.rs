@@ -319,6 +319,8 @@ fn engine_config(config: &Config) -> openraft::Config {
         heartbeat_interval: millis(config.heartbeat_interval),
         election_timeout_min: millis(config.election_timeout),
         election_timeout_max: 2 * millis(config.election_timeout),
+        // `heartbeats.rs` replaces this timer. Elections have their own.
+        enable_tick: false,
         enable_pre_vote: Some(true),
         // A restarted leader must win a new election. The commit index is persisted lazily, so a leader
         // that resumed its old term would serve reads from a state that lacks acknowledged writes. It

@@ -217,7 +217,9 @@ impl Handle {
         let began = Instant::now();
         let give_up = tokio::time::Instant::now() + COMMIT_PATIENCE;
         let mut results = Vec::with_capacity(many);
-        match tokio::time::timeout_at(give_up, self.engine().client_write_many(commands)).await {
+        match tokio::time::timeout_at(give_up, self.engine().client_write_many(commands, Default::default()))
+            .await
+        {
             Ok(Ok(mut written)) => {
                 while let Ok(Some(next)) = tokio::time::timeout_at(give_up, written.next()).await {
                     let next =

@@ -13,8 +13,9 @@ use futures_util::{Stream, StreamExt};
 use nodectl_base::{background, durable};
 use nodectl_proto::v1;
 use nodectl_proto::v1::raft_server::{Raft, RaftServer};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{Fatal, RaftError};
-use openraft::raft::{StreamAppendError, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendError, TransferLeaderRequest, VoteRequest};
 use std::path::Path;
 use std::pin::Pin;
 use tokio::io::AsyncWriteExt;
@@ -84,10 +85,10 @@ impl Raft for Service {
             Ok(Ok(last)) => Ok(reply(v1::append_reply::Result::Matched(v1::Matched {
                 last: last.as_ref().map(log_id_to_wire),
             }))),
-            Ok(Err(StreamAppendError::Conflict(at))) => {
+            Ok(Err(AppendError::Conflict { log_id: at, hint: _ })) => {
                 Ok(reply(v1::append_reply::Result::Conflict(log_id_to_wire(&at))))
             }
-            Ok(Err(StreamAppendError::HigherVote(vote))) => {
+            Ok(Err(AppendError::HigherVote(vote))) => {
                 Ok(reply(v1::append_reply::Result::HigherVote(vote_to_wire(&vote))))
             }
             Err(error) => Err(ended(&error)),
@@ -112,10 +113,15 @@ impl Raft for Service {
             }));
         }
 
-        let mut request = VoteRequest::new(vote, last);
-        request.leadership_transfer = message.leadership_transfer;
-
         let raft = self.store.engine();
+        let mut request = VoteRequest::new(vote, last);
+        if message.leadership_transfer {
+            // The leader that hands over is that of the term before the candidate's. A later one keeps its lease.
+            let followed = raft.metrics().borrow_watched().vote;
+            let is_handing_over = followed.leader_id.term + 1 == vote.leader_id.term;
+            request.leadership_transfer_from = is_handing_over.then_some(followed);
+        }
+
         let response = if message.pre { raft.pre_vote(request).await } else { raft.vote(request).await };
         let response = response.map_err(|error| failed(&error))?;
 

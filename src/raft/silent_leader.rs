@@ -51,11 +51,6 @@ impl LeaderContact {
         *self.evidence() = Evidence { heard_at: Instant::now(), unreachable: None };
     }
 
-    /// Whether the leader's next heartbeat is not overdue yet.
-    pub fn is_recent(&self) -> bool {
-        self.heard_at().elapsed() < self.silence_max()
-    }
-
     /// Records failed handshakes, unless the leader was heard after `heard_at`. Returns whether it did.
     fn record_unreachable(&self, leader: Vote, heard_at: Instant) -> bool {
         let mut evidence = self.evidence();

@@ -239,7 +239,7 @@ fn tls_server() -> (String, TlsAcceptor) {
     let identity = rcgen::generate_simple_self_signed(["old.test".to_owned()]).unwrap();
     let private_key = rustls::pki_types::PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
     let config =
-        rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        rustls::ServerConfig::builder_with_provider(Arc::new(nodectl_base::outbound::tls::provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

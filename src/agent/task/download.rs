@@ -72,7 +72,7 @@ async fn get(url: &Url) -> Result<Response> {
     }
 
     // An error means that a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = nodectl_base::outbound::tls::provider().install_default();
     let client = outbound::http_client()
         .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
         .redirect(reqwest::redirect::Policy::none())

@@ -56,7 +56,7 @@ fn open(url: &str, secret: &str) -> Result<Store, Error> {
 }
 
 pub(super) fn client() -> reqwest::Client {
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(nodectl_base::outbound::tls::provider()));
     let tls = tls
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -24,14 +24,19 @@ pub fn parse_certificates(pem: &str) -> Vec<CertificateDer<'static>> {
     certificates.map_while(Result::ok).filter(|der| webpki::anchor_from_trusted_cert(der).is_ok()).collect()
 }
 
+/// The cryptography of every TLS connection.
+#[expect(deprecated, reason = "the post-quantum provider needs aws-lc, a large C library beside ring")]
+pub fn provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Trusts the system's CAs and the certificates in `ca_pem`.
 pub fn client_config(ca_pem: &str) -> ClientConfig {
     config_with(Verifier::new(ca_pem))
 }
 
 pub(super) fn config_with(verifier: Verifier) -> ClientConfig {
-    let provider = rustls::crypto::ring::default_provider();
-    ClientConfig::builder_with_provider(Arc::new(provider))
+    ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default TLS versions")
         .dangerous()
@@ -80,7 +85,7 @@ impl Verifier {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
 
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = provider().signature_verification_algorithms;
         Verifier { roots: Arc::new(roots), trusted: trusted.into(), other_name: None, algorithms }
     }
 }

@@ -207,9 +207,9 @@ impl Builder<'_> {
 
         self.workspace.executor.download(url, file, self.disk_bytes_left)?;
         if !checksum.is_empty() {
-            let mut hasher = Sha256::new();
+            let mut hasher = digest_io::IoWrapper(Sha256::new());
             std::io::copy(&mut File::open(file)?, &mut hasher)?;
-            let actual = format!("sha256:{}", hex::encode(hasher.finalize()));
+            let actual = format!("sha256:{}", hex::encode(hasher.0.finalize()));
             if !actual.eq_ignore_ascii_case(checksum) {
                 fail!("checksum mismatch: expected {checksum}, downloaded {actual}");
             }

@@ -57,7 +57,7 @@ impl Client {
     /// Trusts the system's roots and those in `extra_roots` (PEM).
     pub fn new(extra_roots: Option<&str>, hints: Hints) -> Result<Self, Error> {
         // Fails only if a provider is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = nodectl_base::outbound::tls::provider().install_default();
         let roots = reqwest::Certificate::from_pem_bundle(extra_roots.unwrap_or_default().as_bytes())
             .map_err(other)?;
         let builder = nodectl_base::outbound::http_client()

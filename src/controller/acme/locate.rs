@@ -102,7 +102,7 @@ async fn probe(state: &ClusterState, host: &str, mut address: IpAddr) -> Option<
 
 async fn get(url: &Url, address: IpAddr) -> reqwest::Result<Response> {
     // Fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = nodectl_base::outbound::tls::provider().install_default();
     let client = outbound::http_client()
         .no_proxy()
         .resolve(url.host_str().unwrap_or_default(), SocketAddr::new(address, 0))

@@ -31,7 +31,7 @@ impl Response {
 
 pub(super) fn client(url: &Url, ca_pem: &str) -> Result<reqwest::Client, Error> {
     // Fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = nodectl_base::outbound::tls::provider().install_default();
     let mut builder = outbound::http_client()
         .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
         // Following a redirect could turn a POST into a GET, which would pass for a change.

@@ -78,7 +78,7 @@ async fn sample_databases(
     findings: &Findings,
 ) {
     let mut paces = BTreeMap::<AppKey, Pace>::new();
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         clock::tick(DATABASES_INTERVAL).await;
         let state = store.view().state;
         let mut databases: Vec<(&Database, bool)> = Vec::new();

@@ -48,7 +48,7 @@ struct History {
 
 pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
     let mut histories: BTreeMap<NodeId, History> = BTreeMap::new();
-    for number in 0usize.. {
+    for number in 0..=usize::MAX {
         clock::tick(peers.heartbeat_interval * ROUND_HEARTBEATS).await;
         let state = store.view().state;
         let live = live_nodes(&peers, &state);

@@ -2,7 +2,7 @@
 
 use super::form::Form;
 use super::words;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 #[must_use]
 pub(super) struct Field<'a> {
@@ -138,7 +138,7 @@ impl<'a> Field<'a> {
         value
     }
 
-    fn render(&self) -> Markup {
+    fn render(&self) -> Html {
         let Self { name, initial, hint, is_required, .. } = self;
         let class = self.is_secret.then_some("secret");
         html! { label { (self.label) @match &self.kind {

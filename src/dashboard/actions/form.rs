@@ -8,7 +8,7 @@ use super::{Action, Planning};
 use crate::pages::Context;
 use crate::widgets::{self, quote};
 use crate::wording::{self, Control};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1;
 use std::sync::Arc;
 use tonic::Status;
@@ -18,9 +18,9 @@ pub(super) struct Form {
     pub is_posted: bool,
     verb: String,
     pub title: String,
-    parts: Vec<Markup>,
+    parts: Vec<Html>,
     /// A plan and its fingerprint, in place of those of `DryRuns/Show`.
-    pub own_plan: Option<(Markup, String)>,
+    pub own_plan: Option<(Html, String)>,
     /// Such as `app stop`.
     subcommand: String,
     arguments: Vec<String>,
@@ -151,12 +151,12 @@ impl Form {
         self.name_to_type = Some(name.to_owned());
     }
 
-    pub fn set_plan(&mut self, plan: Markup) {
+    pub fn set_plan(&mut self, plan: Html) {
         let fingerprint = crate::layout::hash(&plan);
         self.own_plan = Some((plan, fingerprint));
     }
 
-    pub fn show(&mut self, part: Markup) {
+    pub fn show(&mut self, part: Html) {
         self.parts.push(part);
     }
 
@@ -218,13 +218,13 @@ impl Form {
     }
 
     /// Empty if the CLI has none for this action.
-    pub fn command(&self) -> Markup {
+    pub fn command(&self) -> Html {
         let mut words = vec![format!("nodectl {}", self.subcommand)];
         words.extend(self.arguments.iter().chain(&self.options).cloned());
         html! { @if !self.subcommand.is_empty() { (widgets::command(&words.join(" "))) } }
     }
 
-    pub fn render(&self, action: &Action) -> Markup {
+    pub fn render(&self, action: &Action) -> Html {
         let url = widgets::url(&format!("do/{}", action.name), &[]);
         let has_plan = action.planning != Planning::Absent;
         let class = if action.is_destructive { "danger" } else { "primary" };

@@ -4,7 +4,7 @@ use crate::pages::Context;
 use crate::wording::for_browser;
 use crate::{http, widgets};
 use ::http::{Response, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1::{self, rolled_app::What};
 use serde_json::{Value, json};
 use tonic::body::Body;
@@ -12,20 +12,20 @@ use tonic::{Code, Status};
 
 #[derive(Clone)]
 pub(crate) enum Outcome {
-    Dialog(Markup),
+    Dialog(Html),
     Done(String),
     /// A message, and the page to open.
     Moved(String, String),
     /// A result that stays until it is read. `next` is the page to open then.
     Report {
         title: String,
-        body: Markup,
+        body: Html,
         next: Option<String>,
     },
 }
 
 impl Outcome {
-    pub(super) fn report(title: &str, body: Markup) -> Self {
+    pub(super) fn report(title: &str, body: Html) -> Self {
         Self::Report { title: title.to_owned(), body, next: None }
     }
 
@@ -118,7 +118,7 @@ pub(super) fn reply(context: &Context, outcome: Outcome) -> Value {
     reply
 }
 
-fn report(title: &str, body: Markup, next: Option<&str>) -> Markup {
+fn report(title: &str, body: Html, next: Option<&str>) -> Html {
     html! { div class="fields" {
         h2 id="dialog-title" { (title) }
         (body)

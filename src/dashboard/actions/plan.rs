@@ -9,7 +9,7 @@ use crate::pages::Context;
 use crate::{http, remarks, widgets};
 use ::http::Response;
 use bytes::Bytes;
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 use serde_json::json;
 use tonic::body::Body;
@@ -41,7 +41,7 @@ pub(super) async fn preview(name: &str, form: &mut Form) -> Result<Response<Body
 }
 
 /// The plan and its fingerprint, which is empty if the action has no plan.
-async fn make(action: &Action, form: &mut Form) -> Result<(Markup, String), Status> {
+async fn make(action: &Action, form: &mut Form) -> Result<(Html, String), Status> {
     let context = form.context();
     let work = action.declare(form).await;
     form.check_fields()?;
@@ -67,7 +67,7 @@ pub(super) async fn of_request(
     context: &Context,
     method: &str,
     request: Bytes,
-) -> Result<(Markup, String), Status> {
+) -> Result<(Html, String), Status> {
     let request = v1::DryRunRequest { method: method.to_owned(), request };
     match context.client.write(rpc::dry_runs::SHOW, request).await {
         Ok(dry_run) => Ok((render(&dry_run, method), dry_run.fingerprint)),
@@ -83,7 +83,7 @@ pub(super) async fn of_request(
 pub(super) async fn confirmation(
     context: &Context,
     name: &str,
-    facts: Markup,
+    facts: Html,
     method: &str,
     request: Bytes,
 ) -> Result<Outcome, Status> {
@@ -108,7 +108,7 @@ pub(super) fn check_own(form: &Form) -> Result<String, Status> {
     }
 }
 
-fn render(dry_run: &v1::DryRun, method: &str) -> Markup {
+fn render(dry_run: &v1::DryRun, method: &str) -> Html {
     let (mut remarks, effects): (Vec<String>, Vec<String>) =
         dry_run.effects.iter().cloned().partition(|line| widgets::is_warning(line));
     for remark in remarks::find(method, &dry_run.reply) {

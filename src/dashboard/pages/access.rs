@@ -3,7 +3,7 @@
 use super::{Context, Page};
 use crate::identity;
 use crate::widgets::{self, hint, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole, TokenKind};
 
@@ -47,7 +47,7 @@ pub(super) async fn render(context: &Context) -> Page {
 }
 
 /// One row for each role of a user.
-fn users(context: &Context, users: &[v1::UserView]) -> Markup {
+fn users(context: &Context, users: &[v1::UserView]) -> Html {
     let mut roles: Vec<(&v1::UserView, Option<&v1::Grant>, Option<u64>)> = Vec::new();
     for user in users {
         roles.extend(user.grants.is_empty().then_some((user, None, None)));
@@ -98,7 +98,7 @@ fn role_of(user: &v1::UserView, grant: Option<&v1::Grant>) -> String {
     if grant.is_none() && !user.is_administrator { "no role".to_owned() } else { identity::describe(grant) }
 }
 
-fn tokens(context: &Context, views: Vec<v1::TokenView>) -> Markup {
+fn tokens(context: &Context, views: Vec<v1::TokenView>) -> Html {
     let with_logins = views.into_iter().map(|view| {
         let logins: Vec<String> = view.operators.into_iter().map(|operator| operator.name).collect();
         (view.token.unwrap_or_default(), logins.join(", "))
@@ -133,7 +133,7 @@ fn access(token: &v1::Token) -> String {
     identity::describe(token.grants())
 }
 
-fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Markup {
+fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Html {
     keys.retain(|key| context.matches(&|| format!("{} {}", key.name, key.fingerprint)));
     let mut rows = keys.iter().map(|key| {
         html! { tr {
@@ -147,7 +147,7 @@ fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Markup {
 }
 
 /// Without those of databases, which nobody can change.
-async fn secrets(context: &Context) -> Markup {
+async fn secrets(context: &Context) -> Html {
     let mut secrets = match context.read(rpc::secrets::LIST, v1::ListSecretsRequest::default()).await {
         Ok(reply) => reply.secrets,
         Err(error) => return section("Secrets", html! {}, widgets::unavailable(&error)),

@@ -5,7 +5,7 @@ use super::source::connections;
 use super::{Context, Page, config, releases, rollout, routes, tasks, topology};
 use crate::states;
 use crate::widgets::{self, link, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 const TABS: [(&str, &str); 14] = [
@@ -86,7 +86,7 @@ fn is_offered(status: &v1::AppStatus, tab: &str) -> bool {
     }
 }
 
-async fn deploys_tab(context: &Context, app: &str) -> Vec<Markup> {
+async fn deploys_tab(context: &Context, app: &str) -> Vec<Html> {
     let mut parts =
         vec![connections::of_app(context, app).await, super::source::builds::notices(context, app)];
     parts.extend(releases::render(context, app).await);
@@ -99,7 +99,7 @@ pub(super) fn is_within(name: &str, target: &str) -> bool {
     name.strip_prefix(target).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '.']))
 }
 
-fn heading(context: &Context, status: &v1::AppStatus, target: &str) -> Markup {
+fn heading(context: &Context, status: &v1::AppStatus, target: &str) -> Html {
     let (app, (ready, wanted)) = (states::app_name(status), states::counts(status));
     let facts = html! {
         @if target != app { span { "in " (link("apps", app)) } }
@@ -132,7 +132,7 @@ fn heading(context: &Context, status: &v1::AppStatus, target: &str) -> Markup {
     widgets::heading(target, facts, actions)
 }
 
-async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> Vec<Markup> {
+async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> Vec<Html> {
     let app = states::app_name(status);
     let mut instances: Vec<_> = status.instances.iter().collect();
     instances.retain(|instance| target == app || is_within(&states::target(instance), target));
@@ -166,7 +166,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
 }
 
 /// The warnings of the current release's deploy, which nobody may have watched.
-fn deploy_warnings(status: &v1::AppStatus) -> Markup {
+fn deploy_warnings(status: &v1::AppStatus) -> Html {
     let metadata = states::spec(status).and_then(|spec| spec.metadata.clone()).unwrap_or_default();
     let warnings = [metadata.source.unwrap_or_default().warnings, metadata.warnings].concat();
     html! { @if !warnings.is_empty() {
@@ -174,7 +174,7 @@ fn deploy_warnings(status: &v1::AppStatus) -> Markup {
     } }
 }
 
-pub(super) async fn why(context: &Context, target: &str) -> Markup {
+pub(super) async fn why(context: &Context, target: &str) -> Html {
     let request = v1::WhyRequest { target: target.to_owned(), stale: true, ..Default::default() };
     let body = match context.sample(rpc::apps::WHY, request).await {
         Ok(reply) => widgets::list(&reply.lines),

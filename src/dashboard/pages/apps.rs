@@ -3,7 +3,7 @@
 use super::{Context, Page};
 use crate::states;
 use crate::widgets::{self, link};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::verdict::Health;
 
 pub(super) async fn render(context: &Context) -> Page {
@@ -19,7 +19,7 @@ pub(super) async fn render(context: &Context) -> Page {
 }
 
 /// At most `limit` apps. Those in trouble come first.
-pub(super) async fn table(context: &Context, limit: usize) -> Markup {
+pub(super) async fn table(context: &Context, limit: usize) -> Html {
     let usage = super::monitoring::usage::current(context, "").await;
     let mut apps: Vec<_> = context.apps().iter().collect();
     apps.retain(|app| {
@@ -56,7 +56,7 @@ pub(super) async fn table(context: &Context, limit: usize) -> Markup {
     html! { (widgets::table(&columns, "No app matches the filter.", &mut rows)) (widgets::omitted(total, limit)) }
 }
 
-pub(super) fn first_app() -> Markup {
+pub(super) fn first_app() -> Html {
     html! { div class="blank" {
         h2 { "No apps yet" }
         p { "Deploy one from " a href="/ui/new" { "an image" } ", " a href="/ui/new?from=repository" { "a repository" }

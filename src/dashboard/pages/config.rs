@@ -3,10 +3,10 @@
 use super::Context;
 use crate::states::Tone;
 use crate::widgets::{self, badge, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
-pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
+pub(super) async fn render(context: &Context, app: &str) -> Vec<Html> {
     let key =
         v1::ConfigKey { tenant: String::new(), owner: Some(v1::config_key::Owner::App(app.to_owned())) };
     let body = match context.read(rpc::config::SHOW, v1::ShowConfigRequest { key: Some(key) }).await {
@@ -21,7 +21,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     vec![section("Variables", actions, body)]
 }
 
-fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Markup {
+fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Html {
     let values: Vec<_> = reply.values.iter().filter(|it| context.matches(&|| it.variable.clone())).collect();
     let mut rows = values.into_iter().map(|it| {
         let parameters = [("app", app), ("name", it.variable.as_str())];

@@ -3,7 +3,7 @@
 use super::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, badge, plural, section, time};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole};
 use tonic::Status;
@@ -14,7 +14,7 @@ async fn list(context: &Context) -> Result<Vec<v1::DependencyView>, Status> {
 }
 
 /// Tells an owner of unanswered requests. Empty if there are none.
-pub(super) async fn summary(context: &Context) -> Markup {
+pub(super) async fn summary(context: &Context) -> Html {
     if !context.identity().has_in_whole_tenant(TenantRole::Owner) {
         return html! {};
     }
@@ -47,7 +47,7 @@ pub(super) async fn render(context: &Context) -> Page {
     Page::new("Dependencies", "nodectl network dependency ls", parts)
 }
 
-fn table(context: &Context, views: &[v1::DependencyView], is_incoming: bool) -> Markup {
+fn table(context: &Context, views: &[v1::DependencyView], is_incoming: bool) -> Html {
     let text =
         |it: &v1::DependencyView| format!("{} {} {} {}", it.consumer, it.provider, it.environment, it.status);
     let mut matching: Vec<&v1::DependencyView> =
@@ -80,7 +80,7 @@ fn tone(word: &str) -> Tone {
     }
 }
 
-fn actions(context: &Context, view: &v1::DependencyView) -> Markup {
+fn actions(context: &Context, view: &v1::DependencyView) -> Html {
     let (own, peer) =
         if view.is_incoming { (&view.provider, &view.consumer) } else { (&view.consumer, &view.provider) };
     let app = own.rsplit('/').next().unwrap_or_default();

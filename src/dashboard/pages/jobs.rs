@@ -2,11 +2,11 @@
 
 use super::{Context, tasks};
 use crate::widgets::{self, section, time, word_badge};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 use std::collections::BTreeSet;
 
-pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
+pub(super) async fn render(context: &Context, app: &str) -> Vec<Html> {
     let request = v1::ListJobsRequest { app: app.to_owned(), ..Default::default() };
     let jobs = match context.read(rpc::jobs::LIST, request).await {
         Ok(reply) => jobs(context, &reply.jobs),
@@ -20,7 +20,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     vec![section("Jobs", html! {}, jobs), section("Runs", html! {}, runs)]
 }
 
-fn jobs(context: &Context, jobs: &[v1::Job]) -> Markup {
+fn jobs(context: &Context, jobs: &[v1::Job]) -> Html {
     let mut rows = jobs.iter().map(|it| {
         let job = [("app", it.app.as_str()), ("job", it.name.as_str())];
         html! { tr id={ "job-" (it.name) } {
@@ -60,7 +60,7 @@ fn jobs(context: &Context, jobs: &[v1::Job]) -> Markup {
     )
 }
 
-fn runs(context: &Context, runs: &[v1::JobRun]) -> Markup {
+fn runs(context: &Context, runs: &[v1::JobRun]) -> Html {
     let mut rows = runs.iter().map(|it| {
         html! { tr id={ "run-" (it.job) "-" (it.number) } {
             td { (it.job) " #" (it.number) }
@@ -77,7 +77,7 @@ fn runs(context: &Context, runs: &[v1::JobRun]) -> Markup {
     widgets::table(&["Run", "State", "Trigger", "Due", "Took", "Output", "Note", ""], "No runs.", &mut rows)
 }
 
-fn task_link(run: &v1::JobRun, task: &v1::JobTask) -> Markup {
+fn task_link(run: &v1::JobRun, task: &v1::JobTask) -> Html {
     html! {
         @if task.id.is_empty() {
             span class="dim" { (task.action) " (" (task.state) ")" }
@@ -90,7 +90,7 @@ fn task_link(run: &v1::JobRun, task: &v1::JobTask) -> Markup {
 }
 
 /// Retry and Skip for each action whose last attempt did not succeed, and Stop until the run ends.
-fn run_buttons(context: &Context, run: &v1::JobRun) -> Markup {
+fn run_buttons(context: &Context, run: &v1::JobRun) -> Html {
     let mut failed = BTreeSet::new();
     for task in run.tasks.iter().filter(|_| run.state != "succeeded" && run.state != "queued") {
         let is_last =

@@ -34,7 +34,7 @@ use super::scope::Scope;
 use super::states::{self, Tone};
 use super::{Builder, Dashboard, widgets};
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1::{self, TenantRole};
 use prost::Message;
@@ -60,12 +60,12 @@ pub(super) struct Page {
     pub title: String,
     pub status: StatusCode,
     /// Updates replace parts by position, so a page keeps their number fixed and leaves some empty.
-    pub parts: Vec<Markup>,
+    pub parts: Vec<Html>,
 }
 
 impl Page {
     /// `command` shows the same in the CLI.
-    fn new(title: &str, command: &str, mut parts: Vec<Markup>) -> Self {
+    fn new(title: &str, command: &str, mut parts: Vec<Html>) -> Self {
         parts.push(widgets::command(command));
         Self { title: title.to_owned(), status: StatusCode::OK, parts }
     }
@@ -133,7 +133,7 @@ pub(super) async fn render(context: &Context) -> Page {
     page
 }
 
-fn stale_banner(context: &Context) -> Markup {
+fn stale_banner(context: &Context) -> Html {
     html! { @if let Some(reason) = context.snapshot.staleness(context.now_ms) {
         p class="banner" id="stale" role="alert" {
             (widgets::badge((Tone::Degraded, "Stale")))
@@ -181,7 +181,7 @@ impl Context {
     }
 
     /// A node's name, as a link for those who may open its page.
-    fn node_link(&self, name: &str) -> Markup {
+    fn node_link(&self, name: &str) -> Html {
         html! { @if self.identity().is_administrator { (widgets::link("nodes", name)) } @else { (name) } }
     }
 
@@ -194,7 +194,7 @@ impl Context {
     }
 
     /// Opens the dialog of an action. Empty for a viewer without its right.
-    pub fn button(&self, label: &str, action: &str, parameters: &[(&str, &str)]) -> Markup {
+    pub fn button(&self, label: &str, action: &str, parameters: &[(&str, &str)]) -> Html {
         let url = widgets::url(&format!("do/{action}"), parameters);
         html! { @if super::actions::is_offered(action, parameters, self) {
             button type="button" id=(url) data-dialog=(url) { (label) }

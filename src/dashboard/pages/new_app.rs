@@ -4,7 +4,7 @@ use super::source::{builds, git_push};
 use super::{Context, Page, projects, tasks};
 use crate::http::Fields;
 use crate::widgets::{self, input};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1::TenantRole;
 
 const SOURCES: [(&str, &str); 6] = [
@@ -101,7 +101,7 @@ fn last_form(context: &Context) -> Fields {
     form
 }
 
-fn repository(context: &Context, last: &Fields) -> Markup {
+fn repository(context: &Context, last: &Fields) -> Html {
     let is_local = context.builder.is_some();
     let fields = html! {
         p {
@@ -133,7 +133,7 @@ fn repository(context: &Context, last: &Fields) -> Markup {
     }
 }
 
-fn app_fields(last: &Fields, default_name: &str) -> Markup {
+fn app_fields(last: &Fields, default_name: &str) -> Html {
     html! {
         div class="columns" {
             (input("App name", "app", last.get("app"), default_name, false))
@@ -146,14 +146,14 @@ fn app_fields(last: &Fields, default_name: &str) -> Markup {
     }
 }
 
-pub(super) fn textarea(label: &str, name: &str, value: &str, placeholder: &str, is_file: bool) -> Markup {
+pub(super) fn textarea(label: &str, name: &str, value: &str, placeholder: &str, is_file: bool) -> Html {
     html! { label {
         (label) textarea name=(name) rows=(if is_file { "14" } else { "3" }) required[is_file] spellcheck="false"
             placeholder=(placeholder) { (value) }
     } }
 }
 
-pub(super) fn form(source: &str, submit: &str, busy: &str, note: &str, fields: Markup) -> Markup {
+pub(super) fn form(source: &str, submit: &str, busy: &str, note: &str, fields: Html) -> Html {
     html! { form class="fields" method="post" action=(widgets::url("do/plan", &[("from", source)])) data-keep {
         (fields)
         pre class="output" role="log" tabindex="0" aria-label="Output" {}

@@ -4,7 +4,7 @@ use super::monitoring::usage;
 use super::{Context, Page, app, overview, topology};
 use crate::states::{self, Tone};
 use crate::widgets::{self, Bytes, badge, link, meter, plural, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 /// The node's role and reservations.
@@ -63,7 +63,7 @@ pub(super) fn list(context: &Context) -> Page {
     Page::new("Nodes", "nodectl node ls", parts)
 }
 
-fn survival(unit: &str, survival: Option<&v1::Survival>) -> Markup {
+fn survival(unit: &str, survival: Option<&v1::Survival>) -> Html {
     let Some(survival) = survival else {
         return html! { li { (badge((Tone::Stopped, "unknown"))) div { "The loss of one " (unit) } } };
     };
@@ -171,7 +171,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     Page::new(name, &format!("nodectl cluster simulate --lose {name}"), parts)
 }
 
-async fn disk(context: &Context, name: &str) -> Markup {
+async fn disk(context: &Context, name: &str) -> Html {
     let disk = match context.sample(rpc::disks::GET, v1::DiskRequest { node: name.to_owned() }).await {
         Ok(disk) => disk,
         Err(error) => return widgets::unavailable(&error),
@@ -210,7 +210,7 @@ pub(super) async fn zone(context: &Context, name: &str) -> Page {
     Page::new(&title, &format!("nodectl cluster simulate --lose zone:{name}"), parts)
 }
 
-async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
+async fn simulation(context: &Context, request: v1::SimulateRequest) -> Html {
     let reply = match context.sample(rpc::cluster::SIMULATE, request).await {
         Ok(reply) => reply,
         Err(error) => return widgets::unavailable(&error),
@@ -262,7 +262,7 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
 }
 
 /// `name` is `APP/PROCESS.SLOT`, with `TENANT/` before it outside the default tenant.
-fn instance_link(name: &str) -> Markup {
+fn instance_link(name: &str) -> Html {
     let (tenant, instance) =
         name.split_once('/').filter(|(_, rest)| rest.contains('/')).unwrap_or(("default", name));
     html! { a href=(crate::scope::url(tenant, &format!("apps/{instance}"))) { (name) } }

@@ -3,7 +3,7 @@
 use super::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, badge, prose, time};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 pub(super) async fn render(context: &Context) -> Page {
@@ -19,13 +19,13 @@ pub(super) async fn render(context: &Context) -> Page {
     )
 }
 
-pub(super) fn table(context: &Context, reply: &v1::ListOperationsReply) -> Markup {
+pub(super) fn table(context: &Context, reply: &v1::ListOperationsReply) -> Html {
     let mut rows = reply.operations.iter().map(|operation| row(context, &reply.tenant, operation));
     let columns = ["Operation", "Subject", "State", "Progress", "Started", ""];
     html! { div class="stacked" { (widgets::table(&columns, "No operations in the last week.", &mut rows)) } }
 }
 
-fn row(context: &Context, tenant: &str, operation: &v1::Operation) -> Markup {
+fn row(context: &Context, tenant: &str, operation: &v1::Operation) -> Html {
     let tone = match operation.state.as_str() {
         "done" => Tone::Ready,
         "blocked" | "failed" => Tone::Failed,

@@ -4,7 +4,7 @@ use super::monitoring::activity;
 use super::{Context, Page, topology};
 use crate::states::{self, Tone};
 use crate::widgets::{self, badge, link, plural, prose, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1;
 
 /// Of each list. The other pages have the rest.
@@ -59,7 +59,7 @@ pub(super) async fn render(context: &Context) -> Page {
     Page::new("Overview", if is_administrator { "nodectl cluster show" } else { "nodectl app ls" }, parts)
 }
 
-fn trial_notice(context: &Context) -> Markup {
+fn trial_notice(context: &Context) -> Html {
     use nodectl_model::cluster::trial::{HOST_NOTICE, NOTICE};
 
     let status = context.snapshot.status.as_ref().filter(|status| status.is_trial);
@@ -67,9 +67,9 @@ fn trial_notice(context: &Context) -> Markup {
     html! { @if let Some(notice) = notice { p class="banner" { (notice) } } }
 }
 
-fn attention(context: &Context) -> Markup {
+fn attention(context: &Context) -> Html {
     let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
-    let mut items: Vec<(Tone, Markup)> = conditions.map(condition).collect();
+    let mut items: Vec<(Tone, Html)> = conditions.map(condition).collect();
     for status in context.apps() {
         let (tone, label) = states::app(status);
         if tone >= Tone::Ready {
@@ -105,7 +105,7 @@ fn attention(context: &Context) -> Markup {
     section("Needs attention", html! {}, list)
 }
 
-fn services(context: &Context) -> Markup {
+fn services(context: &Context) -> Html {
     let mut services: Vec<_> =
         context.snapshot.cluster.iter().flat_map(|cluster| &cluster.services).collect();
     if services.is_empty() {
@@ -131,7 +131,7 @@ fn services(context: &Context) -> Markup {
     )
 }
 
-pub(super) fn condition(condition: &v1::ClusterCondition) -> (Tone, Markup) {
+pub(super) fn condition(condition: &v1::ClusterCondition) -> (Tone, Html) {
     let item = html! { li {
         (widgets::word_badge(&condition.severity))
         div {

@@ -3,7 +3,7 @@
 use super::{Context, Page};
 use crate::states;
 use crate::widgets::{self, link, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
@@ -67,7 +67,7 @@ async fn operations(context: &Context, project: &str) -> Result<v1::ListOperatio
     Ok(reply)
 }
 
-fn settings(record: &v1::ProjectRecord) -> Markup {
+fn settings(record: &v1::ProjectRecord) -> Html {
     html! {
         @if !record.problem.is_empty() { p class="banner" { (record.problem) } }
         @else if !record.is_stored { p class="dim" { "This project takes its values from its own Compose files." } }
@@ -79,7 +79,7 @@ fn settings(record: &v1::ProjectRecord) -> Markup {
     }
 }
 
-fn backup_table(context: &Context, project: &str, backups: &[v1::ProjectBackupView]) -> Markup {
+fn backup_table(context: &Context, project: &str, backups: &[v1::ProjectBackupView]) -> Html {
     let mut rows = backups.iter().map(|backup| {
         let images: Vec<&str> = backup.images.iter().filter_map(|image| image.split('@').next()).collect();
         let fields = [("project", project), ("id", backup.id.as_str())];

@@ -4,12 +4,12 @@ use super::Context;
 use super::new_app::{AFTER_PLAN, form, textarea};
 use crate::http::Fields;
 use crate::widgets::{self, input, prose, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 const EXAMPLE: &str = "services:\n  web:\n    image: nginx:alpine\n    ports: [\"80\"]";
 
-pub(super) fn compose(last: &Fields) -> Markup {
+pub(super) fn compose(last: &Fields) -> Html {
     let fields = html! {
         (input("Project name", "project", last.get("project"), "shop", true))
         (textarea("compose.yaml", "compose", last.get("compose"), EXAMPLE, true))
@@ -24,7 +24,7 @@ pub(super) fn compose(last: &Fields) -> Markup {
 }
 
 /// The form of the chosen template, or else the catalogue.
-pub(super) async fn template(context: &Context, last: &Fields) -> Markup {
+pub(super) async fn template(context: &Context, last: &Fields) -> Html {
     let Some(name) = [context.field("template"), last.get("template")].into_iter().find(|it| !it.is_empty())
     else {
         return catalogue(context).await;
@@ -69,7 +69,7 @@ pub(super) async fn template(context: &Context, last: &Fields) -> Markup {
     } }
 }
 
-async fn catalogue(context: &Context) -> Markup {
+async fn catalogue(context: &Context) -> Html {
     let request = v1::ListTemplatesRequest { search: context.field("q").to_owned() };
     let list = match context.read(rpc::templates::LIST, request).await {
         Ok(list) => list,
@@ -103,7 +103,7 @@ async fn catalogue(context: &Context) -> Markup {
 }
 
 /// Everything that the project would run, expose and store.
-pub(crate) fn summary(summary: &v1::ProjectSummary) -> Markup {
+pub(crate) fn summary(summary: &v1::ProjectSummary) -> Html {
     // Not a table: on a phone, its last columns would be confirmed unseen.
     let line = |label: &str, values: &[String]| {
         html! { @if !values.is_empty() {

@@ -2,10 +2,10 @@
 
 use super::Context;
 use crate::widgets::{self, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
-pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
+pub(super) async fn render(context: &Context, app: &str) -> Vec<Html> {
     let request = v1::AppRequest { app: app.to_owned(), ..Default::default() };
     let releases = match context.read(rpc::apps::RELEASES, request).await {
         Ok(reply) => reply.releases,
@@ -66,7 +66,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     vec![section("Releases", html! {}, table), changes]
 }
 
-async fn compare(context: &Context, app: &str, from: u64, to: u64) -> Markup {
+async fn compare(context: &Context, app: &str, from: u64, to: u64) -> Html {
     let request =
         v1::CompareRequest { app: app.to_owned(), from: Some(from), to, values: true, ..Default::default() };
     let body = match context.read(rpc::apps::COMPARE, request).await {

@@ -3,11 +3,11 @@
 use super::Context;
 use crate::states::{self, Tone};
 use crate::widgets::{self, badge, prose};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1::{self, Stage};
 use std::collections::BTreeSet;
 
-pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup {
+pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Html {
     let (app, deployment) = (states::app_name(status), states::rollout(status));
     let weights = status
         .app

@@ -3,10 +3,10 @@
 use super::Context;
 use crate::states::{self, Tone};
 use crate::widgets::{self, badge, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
-pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Markup> {
+pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Html> {
     let addresses = html! { ul class="lines" {
         @for url in &status.urls { li { (widgets::external_link(url, url)) } }
         @if let Some(internal) = &status.internal {
@@ -47,7 +47,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
 }
 
 /// The table, and whether it has a row.
-async fn domains(context: &Context, app: &str) -> (Markup, bool) {
+async fn domains(context: &Context, app: &str) -> (Html, bool) {
     let request = v1::ListDomainsRequest { app: app.to_owned(), ..Default::default() };
     let domains = match context.read(rpc::edits::LIST_DOMAINS, request.clone()).await {
         Ok(reply) => reply.domains,
@@ -84,7 +84,7 @@ async fn domains(context: &Context, app: &str) -> (Markup, bool) {
     (widgets::table(&columns, "", &mut rows), true)
 }
 
-fn maintenance(context: &Context, status: &v1::AppStatus) -> Markup {
+fn maintenance(context: &Context, status: &v1::AppStatus) -> Html {
     let of_app = [("app", states::app_name(status))];
     let findings = status.findings.iter().filter(|it| it.is_maintenance);
     let lines: Vec<String> = findings.map(|it| it.message.clone()).collect();
@@ -100,7 +100,7 @@ fn maintenance(context: &Context, status: &v1::AppStatus) -> Markup {
     section("Maintenance", actions, body)
 }
 
-async fn blocked_clients(context: &Context, app: &str) -> Markup {
+async fn blocked_clients(context: &Context, app: &str) -> Html {
     let request = v1::ListBlocksRequest { app: app.to_owned(), ..Default::default() };
     let blocks = match context.read(rpc::controls::LIST_BLOCKS, request).await {
         Ok(reply) => reply.blocks,
@@ -124,7 +124,7 @@ async fn blocked_clients(context: &Context, app: &str) -> Markup {
     )
 }
 
-fn rules(routes: &[v1::RouteView]) -> Markup {
+fn rules(routes: &[v1::RouteView]) -> Html {
     let mut rows = routes.iter().map(|it| {
         html! { tr {
             td { (it.host.as_deref().unwrap_or("any")) }
@@ -138,7 +138,7 @@ fn rules(routes: &[v1::RouteView]) -> Markup {
     widgets::table(&["Host", "Path", "Process", "Ready", "Options"], "No routes.", &mut rows)
 }
 
-async fn certificates(context: &Context, routes: &[v1::RouteView]) -> Markup {
+async fn certificates(context: &Context, routes: &[v1::RouteView]) -> Html {
     if !context.identity().has_in_whole_tenant(v1::TenantRole::Viewer) {
         return html! { p class="empty" { "Certificates need a role in the whole tenant." } };
     }

@@ -4,11 +4,11 @@ use super::Context;
 use super::storage::databases;
 use crate::states;
 use crate::widgets::{self, Bytes, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_model::resources::Cpu;
 use nodectl_proto::v1;
 
-pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Markup> {
+pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Html> {
     let app = states::app_name(status);
     let of_app = [("app", app)];
     // After a failed first deploy, an edit starts from the release that failed.
@@ -34,7 +34,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
     ]
 }
 
-fn processes(context: &Context, status: &v1::AppStatus) -> Markup {
+fn processes(context: &Context, status: &v1::AppStatus) -> Html {
     let app = states::app_name(status);
     let Some(spec) = states::spec(status) else {
         return html! { p class="empty" { "No release is running." } };

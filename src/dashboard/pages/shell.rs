@@ -3,10 +3,10 @@
 use super::Context;
 use crate::states;
 use crate::widgets::{self, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1::{self, TenantRole};
 
-pub(super) fn render(context: &Context, status: &v1::AppStatus, target: &str) -> Vec<Markup> {
+pub(super) fn render(context: &Context, status: &v1::AppStatus, target: &str) -> Vec<Html> {
     if !context.identity().has(TenantRole::Deployer) {
         return vec![html! { p class="empty" { "A shell needs the role deployer." } }];
     }

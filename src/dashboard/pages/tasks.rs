@@ -2,7 +2,7 @@
 
 use super::{Context, Page};
 use crate::widgets::{self, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
@@ -12,7 +12,7 @@ pub(super) async fn list(context: &Context, kind: &str, owner: &str) -> Result<V
     Ok(context.read(rpc::tasks::LIST, request).await?.tasks)
 }
 
-pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
+pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Html> {
     let tasks = match list(context, "", app).await {
         Ok(tasks) => tasks,
         Err(error) => return vec![section("Builds", html! {}, widgets::unavailable(&error))],
@@ -22,7 +22,7 @@ pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
     vec![part("Builds", &builds), part("Commands", &runs)]
 }
 
-pub(super) fn table(tasks: &[v1::Task]) -> Markup {
+pub(super) fn table(tasks: &[v1::Task]) -> Html {
     let mut rows = tasks.iter().map(|it| {
         html! { tr id={ "task-" (it.id) } {
             td { (widgets::link("tasks", &it.id)) }
@@ -73,7 +73,7 @@ pub(super) async fn render(context: &Context, id: &str) -> Page {
 }
 
 /// Empty unless the URL names the job whose task this is.
-async fn job_facts(context: &Context, id: &str) -> Markup {
+async fn job_facts(context: &Context, id: &str) -> Html {
     let (app, job) = (context.field("app"), context.field("job"));
     if job.is_empty() {
         return html! {};

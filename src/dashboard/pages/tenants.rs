@@ -4,7 +4,7 @@ use super::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, Bytes};
 use crate::{identity, scope};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 pub(super) async fn render(context: &Context) -> Page {
@@ -35,7 +35,7 @@ pub(super) async fn render(context: &Context) -> Page {
     )
 }
 
-fn table(context: &Context, mut tenants: Vec<v1::TenantView>) -> Markup {
+fn table(context: &Context, mut tenants: Vec<v1::TenantView>) -> Html {
     tenants.retain(|it| context.matches(&|| it.name.clone()));
     let mut rows = tenants.iter().map(|it| {
         let (usage, quota) = (it.usage.unwrap_or_default(), it.quota.unwrap_or_default());
@@ -79,7 +79,7 @@ fn table(context: &Context, mut tenants: Vec<v1::TenantView>) -> Markup {
     widgets::table(&columns, "No tenant matches the filter.", &mut rows)
 }
 
-fn share(label: &str, used: u64, limit: Option<u64>, format: fn(u64) -> String) -> Markup {
+fn share(label: &str, used: u64, limit: Option<u64>, format: fn(u64) -> String) -> Html {
     html! {
         (format(used))
         @if let Some(limit) = limit {

@@ -3,7 +3,7 @@
 use super::Context;
 use crate::states::{self, State, Tone};
 use crate::widgets::{self, badge, link, plural};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 const MARKS_MAX: usize = 1000;
 const NODES_PER_ZONE_MAX: usize = 10;
 
-pub(super) fn legend() -> Markup {
+pub(super) fn legend() -> Html {
     html! { span class="legend" { @for tone in Tone::ALL { (badge((tone, tone.name()))) } } }
 }
 
 /// With `is_cluster`, it includes the nodes without instances, and shows reserved memory.
-pub(super) fn render(context: &Context, instances: Vec<&v1::Instance>, is_cluster: bool) -> Markup {
+pub(super) fn render(context: &Context, instances: Vec<&v1::Instance>, is_cluster: bool) -> Html {
     let has_marks = instances.len() <= MARKS_MAX;
     let mut by_node: BTreeMap<&str, Vec<&v1::Instance>> = BTreeMap::new();
     for instance in instances {
@@ -67,13 +67,13 @@ pub(super) fn render(context: &Context, instances: Vec<&v1::Instance>, is_cluste
     } } }
 }
 
-fn memory(context: &Context, node: &v1::Node) -> Markup {
+fn memory(context: &Context, node: &v1::Node) -> Html {
     let used = super::nodes::view(context, node).and_then(|view| view.used).unwrap_or_default().memory_bytes;
     let meter = widgets::meter("Reserved memory", used, node.capacity.unwrap_or_default().memory_bytes);
     html! { span class="capacity" title="Reserved memory" { "memory " (meter) } }
 }
 
-fn marks(node: &v1::Node, instances: &[&v1::Instance], has_marks: bool) -> Markup {
+fn marks(node: &v1::Node, instances: &[&v1::Instance], has_marks: bool) -> Html {
     let state = |instance: &v1::Instance| states::instance(instance, Some(node));
     let mut counts: BTreeMap<Tone, usize> = BTreeMap::new();
     for instance in instances {
@@ -97,7 +97,7 @@ fn marks(node: &v1::Node, instances: &[&v1::Instance], has_marks: bool) -> Marku
     }
 }
 
-fn instance_link(context: &Context, instance: &v1::Instance) -> Markup {
+fn instance_link(context: &Context, instance: &v1::Instance) -> Html {
     let target = states::target(instance);
     let tenant = instance.app.as_ref().map_or("", |key| key.tenant.as_str());
     if tenant.is_empty() || tenant == context.identity().tenant {
@@ -107,7 +107,7 @@ fn instance_link(context: &Context, instance: &v1::Instance) -> Markup {
 }
 
 /// The instances that match the filter. If they do not all fit, those in trouble come first.
-pub(super) fn instance_table(context: &Context, instances: &[&v1::Instance]) -> Markup {
+pub(super) fn instance_table(context: &Context, instances: &[&v1::Instance]) -> Html {
     let nodes = context.nodes();
     let mut listed: Vec<(State, &v1::Instance, Option<&v1::Node>)> = Vec::new();
     for instance in instances {

@@ -2,10 +2,10 @@
 
 use super::Context;
 use crate::widgets::{self, badge, outcome};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
-pub(super) async fn render(context: &Context, target: &str) -> Vec<Markup> {
+pub(super) async fn render(context: &Context, target: &str) -> Vec<Html> {
     let request = v1::UptestRequest { target: target.to_owned(), ..Default::default() };
     let (action, body) = match context.sample(rpc::uptests::GET, request).await {
         Ok(report) if report.configured => {
@@ -17,7 +17,7 @@ pub(super) async fn render(context: &Context, target: &str) -> Vec<Markup> {
     vec![widgets::section("Uptests", action, body)]
 }
 
-fn table(mut runs: Vec<v1::UptestRun>) -> Markup {
+fn table(mut runs: Vec<v1::UptestRun>) -> Html {
     runs.sort_by_key(|run| run.passed);
     let mut rows = runs.iter().map(|run| {
         html! { tr id={ "uptest-" (run.instance) } {

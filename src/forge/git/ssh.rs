@@ -45,15 +45,14 @@ impl Server {
     }
 
     fn config(&self) -> Config {
-        Config {
-            methods: [MethodKind::PublicKey].as_slice().into(),
-            keys: vec![host_key(&self.vault)],
-            // Keys cannot be guessed, and an agent may offer many before the right one.
-            auth_rejection_time: Duration::from_millis(20),
-            max_auth_attempts: 30,
-            keepalive_interval: Some(Duration::from_secs(20)),
-            ..Config::default()
-        }
+        let mut config = Config::default();
+        config.methods = [MethodKind::PublicKey].as_slice().into();
+        config.keys = vec![host_key(&self.vault)];
+        // Keys cannot be guessed, and an agent may offer many before the right one.
+        config.auth_rejection_time = Duration::from_millis(20);
+        config.max_auth_attempts = 30;
+        config.keepalive_interval = Some(Duration::from_secs(20));
+        config
     }
 
     /// Serves one connection. Until the client has logged in, completing `evicted` closes it.

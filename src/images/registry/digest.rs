@@ -2,6 +2,7 @@
 //! under a SHA-512 digest has a record that says where it is stored.
 
 use super::{Code, Error};
+use digest_io::IoWrapper;
 use nodectl_model::ids::Digest;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha512};
@@ -22,9 +23,9 @@ impl OciDigest {
     }
 
     pub fn sha512_of(mut content: impl io::Read) -> io::Result<Self> {
-        let mut hash = Sha512::new();
+        let mut hash = IoWrapper(Sha512::new());
         io::copy(&mut content, &mut hash)?;
-        Ok(OciDigest(format!("sha512:{}", hex::encode(hash.finalize()))))
+        Ok(OciDigest(format!("sha512:{}", hex::encode(hash.0.finalize()))))
     }
 
     /// `None` for a SHA-512 digest.

@@ -171,7 +171,8 @@ fn check_map(real_size: u64, numbers: Vec<u64>, payload: u64) -> Result<Vec<(u64
         refuse!("the sparse map ends in the middle of a piece");
     }
 
-    let pieces: Vec<(u64, u64)> = numbers.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
+    let pieces: Vec<(u64, u64)> =
+        numbers.as_chunks().0.iter().map(|&[offset, length]| (offset, length)).collect();
     let mut end = 0;
     let mut total: u64 = 0;
     for (offset, length) in &pieces {

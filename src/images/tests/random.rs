@@ -125,7 +125,7 @@ proptest! {
             archive[at] = byte;
         }
         if fix_checksums {
-            for block in archive.chunks_exact_mut(512) {
+            for block in archive.as_chunks_mut::<512>().0 {
                 let mut header = ::tar::Header::new_old();
                 header.as_mut_bytes().copy_from_slice(block);
                 header.set_cksum();

@@ -150,7 +150,7 @@ impl ClusterState {
         }
 
         let only = split.live.keys().next().copied().filter(|_| split.live.len() == 1);
-        app.split = Some(split).filter(|_| only.is_none());
+        app.split = only.is_none().then_some(split);
         self.put_app(fx, app);
         if let Some(only) = only {
             self.leave_to(fx, key, only, &format!("v{only} has all requests"), |i| i.release != only);

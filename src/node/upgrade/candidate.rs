@@ -45,9 +45,9 @@ pub(super) fn activated(data_dir: &Path) -> PathBuf {
 pub(super) async fn sha256(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let hash = move || {
-        let mut hasher = Sha256::new();
+        let mut hasher = digest_io::IoWrapper(Sha256::new());
         io::copy(&mut file, &mut hasher)?;
-        Ok(hex::encode(hasher.finalize()))
+        Ok(hex::encode(hasher.0.finalize()))
     };
     tokio::task::spawn_blocking(hash).await?
 }

@@ -19,7 +19,7 @@ impl BuildPlan {
         self.choices.adds_workers =
             inputs.current_choices.as_ref().map_or(!inputs.is_serving, |it| it.adds_workers);
         let Some(server) = self.blocking_server(source).filter(|_| !inputs.has_no_web()) else { return };
-        self.worker_server = Some(server).filter(|_| self.choices.adds_workers && self.builder.is_empty());
+        self.worker_server = (self.choices.adds_workers && self.builder.is_empty()).then_some(server);
         if inputs.env.contains_key("WEB_CONCURRENCY") {
             return;
         }

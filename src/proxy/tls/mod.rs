@@ -6,8 +6,9 @@ mod store;
 
 pub use resolver::CertificateResolver;
 
+use nodectl_base::outbound::tls::provider;
 use rustls::ServerConfig;
-use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::crypto::ring::Ticketer;
 use rustls::server::ServerSessionMemoryCache;
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ pub fn server_config(
         return Ok(config);
     }
 
-    let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let mut config = ServerConfig::builder_with_provider(Arc::new(provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_cert_resolver(resolver);

@@ -15,7 +15,7 @@ use super::storage::disk::Disk;
 use super::storage::snapshot_store::Snapshots;
 use super::storage::writer::Queue;
 use super::types::{Member, TypeConfig, vote_to_wire};
-use super::{leader_monitor, network, timers};
+use super::{heartbeats, leader_monitor, network};
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::Dialer;
@@ -208,7 +208,7 @@ impl Handle {
         });
         tokio::spawn(leader_monitor::keep(Arc::downgrade(&inner), broken_too));
         tokio::spawn(silent_leader::keep(Arc::downgrade(&inner)));
-        tokio::spawn(timers::keep(Arc::downgrade(&inner), inner.setting.heartbeat_interval));
+        tokio::spawn(heartbeats::send(Arc::downgrade(&inner), inner.setting.heartbeat_interval));
 
         Handle { inner }
     }
@@ -464,7 +464,7 @@ impl Handle {
             snapshot_index: now.snapshot.map(|id| id.index),
             purged_index: now.purged.map(|id| id.index),
             voters: now.membership_config.voter_ids().collect(),
-            learners: now.membership_config.membership().learner_ids().collect(),
+            learners: now.membership_config.membership().non_write_voter_ids().collect(),
             membership_settled: now.membership_config == now.committed_membership_config
                 && now.membership_config.get_joint_config().len() < 2,
             matched: now

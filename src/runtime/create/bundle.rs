@@ -171,7 +171,7 @@ fn build(mut spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
         builder = builder.with_stdin(stdin).with_stdout(stdout).with_stderr(stderr);
     }
 
-    let container = builder
+    let (container, _) = builder
         .as_init(bundle.dir)
         .as_sibling(true)
         .with_systemd(false)

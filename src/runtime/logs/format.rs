@@ -33,7 +33,7 @@ pub fn parse_timestamp(text: &str) -> Option<SystemTime> {
     if bytes.len() != 30 || !text.is_ascii() || bytes[29] != b'Z' || bytes[10] != b'T' || bytes[19] != b'.' {
         return None;
     }
-    let time = SystemTime::from(text.parse::<Timestamp>().ok()?);
+    let time = SystemTime::try_from(text.parse::<Timestamp>().ok()?).ok()?;
     (time >= UNIX_EPOCH).then_some(time)
 }
 

@@ -273,7 +273,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("tempdir");
         let limits = LogLimits { file_bytes: 1 << 20, files: 3 };
         let mut writer = Writer::new(dir.path().into(), "7.1", limits, SystemTime::now());
-        let line = vec![b'x'; 99].into_iter().chain([b'\n']).collect::<Vec<u8>>().repeat(5000);
+        let line = format!("{}\n", "x".repeat(99)).repeat(5000).into_bytes();
         writer.feed(Stream::Stdout, &line, SystemTime::now());
 
         let (done, (sender, answer)) = (AtomicBool::new(false), std::sync::mpsc::channel());

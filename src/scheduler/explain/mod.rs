@@ -392,8 +392,7 @@ impl<'a> Explainer<'a> {
                 waits_for: waits_for.unwrap_or_else(|| {
                     format!("it is paused: continue with `nodectl rollout resume {}`", app.key)
                 }),
-                gives_up_in: Some(running.deadline_at.since(self.now))
-                    .filter(|_| running.paused_at.is_none()),
+                gives_up_in: running.paused_at.is_none().then_some(running.deadline_at.since(self.now)),
             });
 
             return;

@@ -237,7 +237,7 @@ impl<'a> Process<'a> {
         let spec = release.spec.processes.get(self.name)?;
         let since = node.down_since.unwrap_or_default();
         let at = if self.exclusive { since.saturating_add(EXCLUSIVE_DEADLINE) } else { since };
-        Some(at).filter(|_| !spec.stops_first())
+        (!spec.stops_first()).then_some(at)
     }
 
     /// Whether the instance is ready or has completed, and its node is not down.

@@ -68,7 +68,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
 
     /// The times at which to replan even if nothing changes.
     pub fn wakes(&self, ctx: &Context<'_>) -> impl Iterator<Item = Timestamp> {
-        let deadline = Some(self.deployment.deadline_at).filter(|_| !self.is_paused());
+        let deadline = (!self.is_paused()).then_some(self.deployment.deadline_at);
         // Turning backups off ends the wait for a restore point, without a change to the app.
         let is_polled = self.is_judged() || ctx.state.awaits_restore_point(self.deployment);
         let polled = is_polled.then(|| ctx.now.saturating_add(JUDGED_EVERY));

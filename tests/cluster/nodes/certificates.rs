@@ -78,7 +78,7 @@ impl ServerCertVerifier for Looks {
 
 /// The certificate served at `address`, as seen from the thread's network namespace.
 fn shown_at(address: SocketAddr) -> Result<CertificateDer<'static>, String> {
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = nodectl_base::outbound::tls::provider();
     let looks = Arc::new(Looks { seen: Mutex::new(None), provider: provider.clone() });
     let config = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()

@@ -35,7 +35,7 @@ pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Che
     if let Some(url) = &args.build.repo {
         // A redeploy would lack these flags, and so deploy something else.
         let is_repeatable = args.file.is_empty() && args.environment.is_none() && !args.build.changes_image();
-        args.fetched.source_url = Some(url.clone()).filter(|_| is_repeatable);
+        args.fetched.source_url = is_repeatable.then_some(url.clone());
         args.fetched.source_ref.clone_from(&args.build.reference);
         args.fetched.source_dir = args.dir.as_ref().map(|dir| dir.display().to_string());
     }

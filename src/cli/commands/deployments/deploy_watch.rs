@@ -133,7 +133,8 @@ pub async fn follow_among_others(out: &Out, client: &Client, rollout: &Rollout) 
     if ending != Ending::Failed && !out.is_json() {
         out.line(format!("{} {app} v{}", out.paint.paint(Tone::Good, "done"), rollout.release))?;
     } else {
-        finish(out, rollout, &progress, &watch.old)?;
+        // The caller derives its exit status from the ending.
+        let _ = finish(out, rollout, &progress, &watch.old)?;
     }
     Ok(ending)
 }

@@ -79,7 +79,7 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
     }
 
     let _checkout = super::deploy_source::check_out(&mut args.what)?;
-    let cluster = Some(&client).filter(|_| !args.no_build);
+    let cluster = (!args.no_build).then_some(&client);
     let mode =
         if crate::confirm::is_interactive(&out) && !args.no_build { Mode::Person } else { Mode::Script };
     Box::pin(choice::choose(&mut args.what, &mut args.compose, mode, cluster, &out)).await?;

@@ -71,13 +71,13 @@ async fn run(started: Operation, steps: &mut [Step], client: &Client, out: &Out)
     };
     let is_interrupted = followed.transpose()?.is_none();
     if is_interrupted && let Err(error) = follower.cancel(false).await {
-        failure::report(&error);
+        let _ = failure::report(&error);
     }
 
     for (step, target) in steps.iter_mut().zip(&follower.operation.targets) {
         step.state = State::from_name(&target.state).unwrap_or(State::Pending);
         if !target.error.is_empty() {
-            failure::report(&Failure::new(format!("{}: {}", target.name, target.error)).into());
+            let _ = failure::report(&Failure::new(format!("{}: {}", target.name, target.error)).into());
         }
     }
     if is_interrupted {

@@ -18,7 +18,7 @@ const UNKNOWN_WEBHOOK: u64 = 10015;
 
 pub(super) fn client(receiver: &Receiver, endpoint: &Endpoint) -> Result<reqwest::Client, String> {
     // Fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = nodectl_base::outbound::tls::provider().install_default();
     let mut builder = outbound::http_client()
         .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
         // Following a redirect could turn the POST into a GET, which would pass for a delivery.

@@ -4,7 +4,7 @@ use crate::actions::{Action, Declared, Form, Outcome, announce, call, optional_n
 use crate::identity::Right::{AppDeployer, Owner};
 use crate::identity::role_name;
 use crate::widgets::{self, quote};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole};
 use tonic::Status;
@@ -61,7 +61,7 @@ fn invite(form: &mut Form) -> Declared {
     }))
 }
 
-fn invitation(link: &str, address: &str, token: &str) -> Markup {
+fn invitation(link: &str, address: &str, token: &str) -> Html {
     html! {
         @if link.is_empty() {
             p { "Send this command to the user. It works once, for 24 hours, and is not shown again." }

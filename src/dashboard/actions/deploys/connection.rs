@@ -4,7 +4,7 @@ use super::repository;
 use crate::actions::{Action, Declared, Form, Outcome, announce, call};
 use crate::identity::Right::AppDeployer;
 use crate::sign_in::copyable;
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 pub(super) const ACTIONS: &[Action] = &[
@@ -66,7 +66,7 @@ fn connect(form: &mut Form) -> Declared {
     }))
 }
 
-fn next_steps(reply: v1::ConnectRepositoryReply) -> Markup {
+fn next_steps(reply: v1::ConnectRepositoryReply) -> Html {
     let repository = reply.repository.unwrap_or_default();
     html! {
         p { "It follows " code { (repository.branch) } " of " code { (repository.url) } "." }

@@ -11,7 +11,7 @@ use crate::widgets;
 use crate::{Repository, states};
 use data_encoding::BASE64URL_NOPAD;
 use http::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, deploy_request::Source};
 use prost::Message;
@@ -137,7 +137,7 @@ fn deploy(form: &mut Form) -> Declared {
 }
 
 /// The parts of a plan that the dry run lacks.
-fn describe(plan: &v1::PlanReply) -> Markup {
+fn describe(plan: &v1::PlanReply) -> Html {
     html! {
         @if plan.compared_with.is_some() {
             p class="banner" { (plan.app) " already exists." }

@@ -2,7 +2,7 @@
 
 use crate::pages::{Context, Page, app};
 use crate::widgets;
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::v1;
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ pub(in crate::pages) fn render(context: &Context) -> Page {
     Page::new("Activity", "nodectl events --all -f", vec![heading, table(&matching(context, None))])
 }
 
-pub(in crate::pages) fn of_target(context: &Context, target: &str) -> Vec<Markup> {
+pub(in crate::pages) fn of_target(context: &Context, target: &str) -> Vec<Html> {
     let filter = widgets::filter("Filter events", context.field("q"));
     vec![widgets::section("Events", filter, table(&matching(context, Some(target))))]
 }
 
 /// The last few, for the status of an app.
-pub(in crate::pages) fn recent(context: &Context, target: &str) -> Markup {
+pub(in crate::pages) fn recent(context: &Context, target: &str) -> Html {
     let mut events = matching(context, Some(target));
     events.truncate(5);
     let all =
@@ -34,7 +34,7 @@ fn matching<'a>(context: &'a Context, target: Option<&str>) -> Vec<&'a Arc<v1::E
         .collect()
 }
 
-pub(in crate::pages) fn table(events: &[&Arc<v1::Event>]) -> Markup {
+pub(in crate::pages) fn table(events: &[&Arc<v1::Event>]) -> Html {
     let mut rows = events.iter().map(|it| html! { tr id={ "event-" (it.index) "-" (it.sub) } {
         td class="dim" { (widgets::time(it.at_ms)) }
         td {

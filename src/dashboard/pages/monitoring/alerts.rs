@@ -3,7 +3,7 @@
 use crate::pages::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, badge, prose, section, time};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
@@ -15,7 +15,7 @@ async fn list(context: &Context, app: &str, all: bool) -> Result<v1::AlertList, 
 }
 
 /// The firing alerts of an app, or of the whole cluster. Empty if there are none.
-pub(in crate::pages) async fn summary(context: &Context, app: &str) -> Markup {
+pub(in crate::pages) async fn summary(context: &Context, app: &str) -> Html {
     let mut alerts = list(context, app, false).await.unwrap_or_default().alerts;
     let all = alerts.clone();
     alerts.retain(|alert| is_firing(alert, &all));
@@ -60,7 +60,7 @@ fn is_firing(alert: &v1::AlertView, visible: &[v1::AlertView]) -> bool {
         || (alert.status == "covered" && visible.iter().all(|it| it.id != alert.covered_by))
 }
 
-fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Markup {
+fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Html {
     let matching: Vec<_> = alerts
         .iter()
         .filter(|it| context.matches(&|| format!("{} {} {} {}", it.rule, it.status, it.summary, it.team)))
@@ -86,7 +86,7 @@ fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Markup {
     html! { div class="stacked" { (widgets::table(&columns, "No alerts in the last hour.", &mut rows)) } }
 }
 
-fn silences(context: &Context, silences: &[v1::AlertSilence]) -> Markup {
+fn silences(context: &Context, silences: &[v1::AlertSilence]) -> Html {
     let mut rows = silences.iter().map(|it| {
         let scope = format!("{} {} {}", it.rule, it.app, it.subject);
         html! { tr id={ "silence-" (it.id) } {
@@ -101,7 +101,7 @@ fn silences(context: &Context, silences: &[v1::AlertSilence]) -> Markup {
     widgets::table(&["Matches", "Ends", "By", "Reason", ""], "No silences.", &mut rows)
 }
 
-async fn receivers(context: &Context) -> Markup {
+async fn receivers(context: &Context) -> Html {
     let mut receivers =
         match context.read(rpc::alerts::LIST_RECEIVERS, v1::ListAlertReceiversRequest::default()).await {
             Ok(reply) => reply.receivers,
@@ -136,7 +136,7 @@ async fn receivers(context: &Context) -> Markup {
 }
 
 /// Empty if they cannot be read.
-async fn destinations(context: &Context) -> Markup {
+async fn destinations(context: &Context) -> Html {
     let Ok(reply) =
         context.read(rpc::self_service::LIST_DESTINATIONS, v1::ListAlertDestinationsRequest::default()).await
     else {

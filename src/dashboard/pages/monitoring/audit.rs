@@ -3,7 +3,7 @@
 use crate::pages::{Context, Page};
 use crate::states::{State, Tone};
 use crate::widgets;
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, AuditOutcome};
 
@@ -47,7 +47,7 @@ fn outcome(entry: &v1::AuditEntry) -> State {
     }
 }
 
-fn table(context: &Context, mut entries: Vec<v1::AuditEntry>) -> Markup {
+fn table(context: &Context, mut entries: Vec<v1::AuditEntry>) -> Html {
     entries.retain(|it| {
         context.matches(&|| {
             let fields = [&it.user, &it.credential, &it.source, &it.method, &it.target, &it.detail];

@@ -5,7 +5,7 @@ use super::usage;
 use crate::pages::Context;
 use crate::states::Tone;
 use crate::widgets::{self, local_time, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 const RECENT_MAX: usize = 5;
@@ -25,7 +25,7 @@ const CONTROLS: [(&[&str], &str, &str); 9] = [
 ];
 
 /// Returns the equivalent command, and the parts of the tab.
-pub(in crate::pages) async fn render(context: &Context, app: &str) -> (String, Vec<Markup>) {
+pub(in crate::pages) async fn render(context: &Context, app: &str) -> (String, Vec<Html>) {
     let period = Period::of(context);
     let request = v1::IncidentsRequest {
         app: app.to_owned(),
@@ -49,7 +49,7 @@ pub(in crate::pages) async fn render(context: &Context, app: &str) -> (String, V
 }
 
 /// The newest incidents of the last day. Empty without apps.
-pub(in crate::pages) async fn recent(context: &Context) -> Markup {
+pub(in crate::pages) async fn recent(context: &Context) -> Html {
     let all_tenants = context.identity().sees_whole_cluster();
     let cluster_apps = context.snapshot.cluster.as_ref().map_or(0, |cluster| cluster.apps);
     if context.apps().is_empty() && !(all_tenants && cluster_apps > 0) {
@@ -72,7 +72,7 @@ pub(in crate::pages) async fn recent(context: &Context) -> Markup {
 }
 
 /// `tenant` is the open one.
-fn summary(incident: &v1::Incident, tenant: &str) -> Markup {
+fn summary(incident: &v1::Incident, tenant: &str) -> Html {
     let time = incident.period.unwrap_or_default();
     let around = v1::TimePeriod {
         from_ms: time.from_ms.saturating_sub(MARGIN_MS),
@@ -101,7 +101,7 @@ fn summary(incident: &v1::Incident, tenant: &str) -> Markup {
     } }
 }
 
-fn details(context: &Context, app: &str, incident: &v1::Incident) -> Markup {
+fn details(context: &Context, app: &str, incident: &v1::Incident) -> Html {
     let time = incident.period.unwrap_or_default();
     html! { div class="incident" {
         h3 { (bounds(time)) ": " (incident.symptoms.join(", ")) }
@@ -137,7 +137,7 @@ fn details(context: &Context, app: &str, incident: &v1::Incident) -> Markup {
     } }
 }
 
-fn controls(app: &str, incident: &v1::Incident) -> Markup {
+fn controls(app: &str, incident: &v1::Incident) -> Html {
     let has_event =
         |kinds: &[&str]| incident.coincided.iter().any(|mark| kinds.contains(&mark.kind.as_str()));
     html! { p {
@@ -148,11 +148,11 @@ fn controls(app: &str, incident: &v1::Incident) -> Markup {
     } }
 }
 
-fn event(mark: &v1::HistoryMark) -> Markup {
+fn event(mark: &v1::HistoryMark) -> Html {
     html! { (mark.message) @if !mark.by.is_empty() { ", by " (mark.by) } }
 }
 
-fn new_line(line: &v1::IncidentLine) -> Markup {
+fn new_line(line: &v1::IncidentLine) -> Html {
     html! { li class="quote" {
         span class="dim" {
             "New in the log of " (line.source) ", " (line.count) @if line.is_count_partial { "+" } "×"
@@ -162,7 +162,7 @@ fn new_line(line: &v1::IncidentLine) -> Markup {
     } }
 }
 
-fn bounds(period: v1::TimePeriod) -> Markup {
+fn bounds(period: v1::TimePeriod) -> Html {
     html! { (local_time(period.from_ms)) " to " (local_time(period.until_ms)) }
 }
 

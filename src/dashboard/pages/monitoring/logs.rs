@@ -3,10 +3,10 @@
 use crate::log_search;
 use crate::pages::Context;
 use crate::widgets::{self, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Returns the equivalent command, and the parts of the tab.
-pub(in crate::pages) fn render(context: &Context, target: &str) -> (String, Vec<Markup>) {
+pub(in crate::pages) fn render(context: &Context, target: &str) -> (String, Vec<Html>) {
     let path = format!("apps/{target}");
     let filter = widgets::filter("Filter these lines", context.field("q"));
     if log_search::is_search(context) {
@@ -33,7 +33,7 @@ pub(in crate::pages) fn render(context: &Context, target: &str) -> (String, Vec<
     )
 }
 
-fn form(context: &Context, path: &str) -> Markup {
+fn form(context: &Context, path: &str) -> Html {
     let field = |name: &str| context.field(name).to_owned();
     html! { form class="search" method="get" action=(widgets::url(path, &[])) data-keep {
         input type="hidden" name="tab" value="logs";

@@ -2,7 +2,7 @@
 
 use crate::pages::Context;
 use crate::widgets::{self, local_time, rfc_3339};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 #[derive(Clone, Copy)]
 pub(super) struct Range {
@@ -54,7 +54,7 @@ impl Period {
     }
 
     /// The bounds, and a link to each range. The links keep the tab, and the URL's fields that `kept` names.
-    pub fn links(self, context: &Context, kept: &[&str]) -> Markup {
+    pub fn links(self, context: &Context, kept: &[&str]) -> Html {
         let url = |range: &str| {
             let mut fields = vec![("tab", context.field("tab")), ("range", range)];
             fields.extend(kept.iter().map(|name| (*name, context.field(name))));

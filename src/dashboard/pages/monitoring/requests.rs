@@ -6,7 +6,7 @@ use crate::pages::Context;
 use crate::states::{self, Tone};
 use crate::widgets::{self, input, local_time, number, section};
 use futures_util::TryStreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ const FILTERS: [&str; 4] = ["path", "status", "instance", "duration"];
 type Instances = BTreeMap<String, String>;
 
 /// Returns the equivalent command, and the parts of the tab.
-pub(in crate::pages) async fn render(context: &Context, status: &v1::AppStatus) -> (String, Vec<Markup>) {
+pub(in crate::pages) async fn render(context: &Context, status: &v1::AppStatus) -> (String, Vec<Html>) {
     let app = states::app_name(status);
     let period = Period::of(context);
     let instances: Instances = status
@@ -66,7 +66,7 @@ fn request(context: &Context, app: &str, period: Period) -> Result<v1::RequestHi
     })
 }
 
-fn form(context: &Context, instances: &Instances) -> Markup {
+fn form(context: &Context, instances: &Instances) -> Html {
     let chosen = context.field("instance");
     html! { form class="search filters" method="get" action=(widgets::url(&context.path, &[])) data-keep {
         @for name in ["tab", "range", "from", "until"] { input type="hidden" name=(name) value=(context.field(name)); }
@@ -87,7 +87,7 @@ async fn list(
     title: &str,
     request: v1::RequestHistoryRequest,
     instances: &Instances,
-) -> Markup {
+) -> Html {
     let search =
         async { context.client.stream(rpc::history::REQUESTS, request).await?.try_collect::<Vec<_>>().await };
     // Longer than the server's wait for a node that does not answer.
@@ -98,7 +98,7 @@ async fn list(
     };
 
     let lines = replies.iter().flat_map(|reply| &reply.lines).rev();
-    let rows: Vec<Markup> = lines.filter_map(|line| row(context, line, instances)).collect();
+    let rows: Vec<Html> = lines.filter_map(|line| row(context, line, instances)).collect();
     let scope = html! { @if rows.len() >= REQUESTS_SHOWN as usize { span class="dim" { "The newest " (REQUESTS_SHOWN) } } };
     let columns = ["Time", "Request", "Status", "Duration", "Instance", "Release"];
     let body = html! {
@@ -113,14 +113,14 @@ async fn list(
     section(title, scope, body)
 }
 
-fn failure(error: &Status) -> Markup {
+fn failure(error: &Status) -> Html {
     match error.code() {
         tonic::Code::InvalidArgument => html! { p class="error" role="alert" { (error.message()) } },
         _ => widgets::unavailable(error),
     }
 }
 
-fn row(context: &Context, line: &v1::FoundLogLine, instances: &Instances) -> Option<Markup> {
+fn row(context: &Context, line: &v1::FoundLogLine, instances: &Instances) -> Option<Html> {
     let fields: Value = serde_json::from_slice(&line.line).ok()?;
     let text = |name: &str| fields[name].as_str().unwrap_or_default().to_owned();
     let duration_ms = fields["duration_ms"].as_f64()?;

@@ -5,7 +5,7 @@ use crate::chart::{Charts, Metric, Unit};
 use crate::pages::Context;
 use crate::states;
 use crate::widgets::{self, Bytes};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, UsageFigures};
 use tonic::Status;
@@ -25,7 +25,7 @@ pub(in crate::pages) async fn current(context: &Context, app: &str) -> v1::Curre
 }
 
 /// One cell for each metric.
-pub(in crate::pages) fn cells(metrics: Option<UsageFigures>) -> Markup {
+pub(in crate::pages) fn cells(metrics: Option<UsageFigures>) -> Html {
     html! {
         @for metric in [REQUESTS, ERRORS, LATENCY, CPU, MEMORY] {
             td { (metrics.as_ref().and_then(metric.value).map_or("–".to_owned(), |it| metric.unit.format(it))) }
@@ -38,7 +38,7 @@ pub(in crate::pages) fn is_metrics_tab(context: &Context) -> bool {
 }
 
 /// The tabs of a database or a node.
-pub(in crate::pages) fn tabs(context: &Context, label: &str) -> Markup {
+pub(in crate::pages) fn tabs(context: &Context, label: &str) -> Html {
     let is_metrics = is_metrics_tab(context);
     let tabs = [
         ("Status", widgets::url(&context.path, &[]), !is_metrics),
@@ -47,7 +47,7 @@ pub(in crate::pages) fn tabs(context: &Context, label: &str) -> Markup {
     widgets::tabs(label, &mut tabs.into_iter())
 }
 
-pub(in crate::pages) async fn charts(context: &Context, app: &str) -> Markup {
+pub(in crate::pages) async fn charts(context: &Context, app: &str) -> Html {
     let has_requests = !context.is_database(app);
     let mut metrics = if has_requests { vec![REQUESTS, ERRORS, LATENCY] } else { Vec::new() };
     metrics.extend(context.app(app).map_or([CPU, MEMORY], resources));
@@ -69,7 +69,7 @@ pub(in crate::pages) async fn node_charts(
     context: &Context,
     node: &v1::Node,
     reserved: v1::Resources,
-) -> Markup {
+) -> Html {
     let capacity = node.capacity.unwrap_or_default();
     let disk = disk_capacity(context, &node.name).await;
     let metrics = [
@@ -120,8 +120,8 @@ async fn section(
     context: &Context,
     subject: v1::UsageHistoryRequest,
     metrics: &[Metric],
-    note: Markup,
-) -> Markup {
+    note: Html,
+) -> Html {
     let period = Period::of(context);
     let Period { range, since_ms, until_ms } = period;
     let request = v1::UsageHistoryRequest { window_ms: range.window_ms, since_ms, until_ms, ..subject };
@@ -139,7 +139,7 @@ fn render(
     request: &v1::UsageHistoryRequest,
     reply: v1::UsageHistoryReply,
     metrics: &[Metric],
-) -> Markup {
+) -> Html {
     let step_ms = reply.step_ms.max(1000);
     // Rounded, so that the charts move only once a step.
     let end_ms = context.now_ms.next_multiple_of(step_ms);

@@ -5,7 +5,7 @@ use crate::builds::Build;
 use crate::pages::{Context, Page};
 use crate::states::{State, Tone};
 use crate::widgets::{self, badge, prose, time};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeSet;
 
 /// Other pages mention an ended build for this long. The form keeps listing it.
@@ -47,7 +47,7 @@ pub(in crate::pages) fn render(context: &Context, id: &str) -> Page {
 }
 
 /// A line for the newest build of `app`, or of each app, while it runs or needs the viewer.
-pub(in crate::pages) fn notices(context: &Context, app: &str) -> Markup {
+pub(in crate::pages) fn notices(context: &Context, app: &str) -> Html {
     let (mut builds, mut seen) = (context.builds.of(context), BTreeSet::new());
     builds.retain(|it| (app.is_empty() || it.app == app) && seen.insert(it.app.clone()) && has_output(it));
     builds.retain(|build| {
@@ -65,7 +65,7 @@ pub(in crate::pages) fn notices(context: &Context, app: &str) -> Markup {
 }
 
 /// All of the viewer's builds that are kept. Empty if there are none.
-pub(in crate::pages) fn list(context: &Context) -> Markup {
+pub(in crate::pages) fn list(context: &Context) -> Html {
     let mut builds = context.builds.of(context);
     builds.retain(|build| has_output(build));
     let lines = html! { ul class="lines" { @for build in &builds { li { (line(build)) } } } };
@@ -81,7 +81,7 @@ fn title(build: &Build) -> String {
     format!("{} of {}", if build.form.get("from") == "repository" { "Build" } else { "Deploy" }, build.app)
 }
 
-fn line(build: &Build) -> Markup {
+fn line(build: &Build) -> Html {
     html! {
         (badge(state(build))) " " a href={ "/ui/builds/" (build.id) } { (title(build)) }
         span class="dim" { ", started " (time(build.started_at_ms)) }

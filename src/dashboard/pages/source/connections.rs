@@ -4,7 +4,7 @@ use crate::pages::Context;
 use crate::sign_in::copyable;
 use crate::states::Tone;
 use crate::widgets::{self, badge, prose, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
@@ -15,7 +15,7 @@ async fn list(context: &Context, app: &str) -> Result<Vec<v1::RepositoryView>, S
 }
 
 /// The source of an app's next deploy.
-pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Markup {
+pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Html {
     let connections = match list(context, app).await {
         Ok(connections) => connections,
         Err(error) => return section("Source", html! {}, widgets::unavailable(&error)),
@@ -32,7 +32,7 @@ pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Markup {
 }
 
 /// The connections whose first deploy has not created an app yet. Empty if there are none.
-pub(in crate::pages) async fn without_app(context: &Context) -> Markup {
+pub(in crate::pages) async fn without_app(context: &Context) -> Html {
     let mut connections = list(context, "").await.unwrap_or_default();
     connections.retain(|it| context.app(&it.app).is_none());
     html! { @if !connections.is_empty() { (section("Connected, but not deployed yet", html! {}, details(context, &connections))) } }
@@ -47,7 +47,7 @@ fn is_superseded(context: &Context, connection: &v1::RepositoryView) -> bool {
         })
 }
 
-fn details(context: &Context, connections: &[v1::RepositoryView]) -> Markup {
+fn details(context: &Context, connections: &[v1::RepositoryView]) -> Html {
     html! { ul class="attention" { @for it in connections { li id={ "connection-" (it.app) } {
         @if !it.problem.is_empty() {
             (badge((Tone::Failed, "failing")))

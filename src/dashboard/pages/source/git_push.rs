@@ -3,7 +3,7 @@
 use crate::pages::Context;
 use crate::sign_in::copyable;
 use crate::widgets::{self, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_model::ids::AppName;
 use nodectl_proto::{rpc, v1};
 
@@ -12,7 +12,7 @@ const EXAMPLE_APP: &str = "my-app";
 const FIRST_PAGE: &str = "git init -b main && echo '<h1>Hello</h1>' > index.html";
 const PUSH: &str = "git add -A && git commit -m 'Add nodectl.toml' && git push nodectl HEAD:main";
 
-pub(in crate::pages) async fn render(context: &Context) -> Markup {
+pub(in crate::pages) async fn render(context: &Context) -> Html {
     let app = app_name(context);
     let form = html! { form class="fields" method="get" action="/ui/new" data-keep {
         input type="hidden" name="from" value="git";
@@ -33,7 +33,7 @@ pub(in crate::pages) async fn render(context: &Context) -> Markup {
 }
 
 /// One line for the other ways to create an app. Empty if the remote is not known.
-pub(in crate::pages) async fn summary(context: &Context) -> Markup {
+pub(in crate::pages) async fn summary(context: &Context) -> Html {
     let keys = context.read(rpc::ssh_keys::LIST, v1::ListSshKeysRequest::default()).await.ok();
     html! { @if let Some((keys, app)) = keys.zip(app_name(context).ok()) {
         p class="dim" {
@@ -55,7 +55,7 @@ fn app_name(context: &Context) -> Result<AppName, String> {
     AppName::new(name).map_err(|error| error.to_string())
 }
 
-fn steps(context: &Context, keys: &v1::SshKeyList, app: &str) -> Markup {
+fn steps(context: &Context, keys: &v1::SshKeyList, app: &str) -> Html {
     let may_push = |key: &&v1::SshKey| {
         !key.is_inactive
             && key.grant.as_ref().and_then(|grant| grant.app.as_deref()).is_none_or(|only| only == app)

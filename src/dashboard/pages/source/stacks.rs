@@ -3,7 +3,7 @@
 use crate::pages::{Context, Page};
 use crate::states::{self, Tone};
 use crate::widgets::{self, badge, prose, section};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
@@ -28,7 +28,7 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
 }
 
 /// A banner on the page of an app whose stack is outdated.
-pub(in crate::pages) async fn notice(context: &Context, status: &v1::AppStatus) -> Markup {
+pub(in crate::pages) async fn notice(context: &Context, status: &v1::AppStatus) -> Html {
     if states::spec(status).is_none_or(|spec| spec.provenance.is_none()) {
         return html! {};
     }
@@ -53,7 +53,7 @@ async fn list(context: &Context, all_tenants: bool) -> Result<v1::ListStacksRepl
     context.read(rpc::stacks::LIST, v1::ListStacksRequest { tenant: String::new(), all_tenants }).await
 }
 
-fn stacks(context: &Context, stacks: &[v1::StackView]) -> Markup {
+fn stacks(context: &Context, stacks: &[v1::StackView]) -> Html {
     let identity = context.identity();
     let mut rows = stacks.iter().map(|it| {
         let is_cluster = it.tenant.is_empty();
@@ -83,7 +83,7 @@ fn stacks(context: &Context, stacks: &[v1::StackView]) -> Markup {
     widgets::table(&columns, empty, &mut rows)
 }
 
-fn apps(context: &Context, apps: &[v1::StackApp]) -> Markup {
+fn apps(context: &Context, apps: &[v1::StackApp]) -> Html {
     let mut apps: Vec<&v1::StackApp> = apps.iter().collect();
     apps.sort_by_key(|app| !app.is_outdated);
 
@@ -116,7 +116,7 @@ fn apps(context: &Context, apps: &[v1::StackApp]) -> Markup {
     )
 }
 
-fn tenant_link(context: &Context, tenant: &str, path: &str, text: &str) -> Markup {
+fn tenant_link(context: &Context, tenant: &str, path: &str, text: &str) -> Html {
     let is_here = tenant == context.identity().tenant;
     let url = if is_here { widgets::url(path, &[]) } else { crate::scope::url(tenant, path) };
     html! { a href=(url) { (text) } }

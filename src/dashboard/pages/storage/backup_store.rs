@@ -5,7 +5,7 @@ use crate::pages::{Context, Page};
 use crate::states::{self, State, Tone};
 use crate::widgets::{self, badge, link, prose, section, time};
 use futures_util::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_model::app::backup::format_period;
 use nodectl_proto::{rpc, v1};
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
 }
 
 /// They name the data outside volumes, which no backup has.
-async fn app_warnings(context: &Context) -> Markup {
+async fn app_warnings(context: &Context) -> Html {
     let apps: Vec<&str> = context.apps().iter().filter(|it| !it.is_database).map(states::app_name).collect();
     let warnings = join_all(apps.iter().take(CHECKED_APPS_MAX).map(|app| context.warnings(app))).await;
     let mut lines = Vec::new();
@@ -62,7 +62,7 @@ async fn app_warnings(context: &Context) -> Markup {
 }
 
 /// Empty without any, or for a viewer of single apps.
-async fn removed_projects(context: &Context) -> Markup {
+async fn removed_projects(context: &Context) -> Html {
     if !context.identity().has_in_whole_tenant(v1::TenantRole::Viewer) {
         return html! {};
     }
@@ -75,7 +75,7 @@ async fn removed_projects(context: &Context) -> Markup {
 }
 
 /// Says that backups are off, and who can turn them on.
-pub(in crate::pages) fn off_notice(context: &Context) -> Markup {
+pub(in crate::pages) fn off_notice(context: &Context) -> Html {
     html! { p class="banner" {
         "Backups are off, so data is lost with its disk. "
         @if context.identity().is_administrator {
@@ -87,7 +87,7 @@ pub(in crate::pages) fn off_notice(context: &Context) -> Markup {
 }
 
 /// Names each database and volume whose backup is missing or failing. On the overview, it is empty without any data.
-pub(in crate::pages) async fn report(context: &Context, is_own_page: bool) -> Markup {
+pub(in crate::pages) async fn report(context: &Context, is_own_page: bool) -> Html {
     let (list, databases) = match tokio::join!(volumes::newest_backups(context, ""), context.databases("")) {
         (Ok(list), Ok(databases)) => (list, databases),
         (Err(error), _) | (_, Err(error)) => {
@@ -95,7 +95,7 @@ pub(in crate::pages) async fn report(context: &Context, is_own_page: bool) -> Ma
         }
     };
 
-    let mut items: Vec<(State, Markup, String)> = Vec::new();
+    let mut items: Vec<(State, Html, String)> = Vec::new();
     for it in &databases {
         let problem = it.backups.clone().unwrap_or_default().problem;
         items.push((

@@ -4,7 +4,7 @@ use crate::pages::app::is_within;
 use crate::pages::{Context, Page, tasks};
 use crate::states::{State, Tone};
 use crate::widgets::{self, Bytes, badge, link, prose, section, time};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 const OPERATIONS_MAX: usize = 5;
@@ -25,7 +25,7 @@ pub(in crate::pages) fn state(series: &v1::BackupSeries) -> State {
     }
 }
 
-pub(in crate::pages) fn consistency(backup: &v1::BackupView) -> Markup {
+pub(in crate::pages) fn consistency(backup: &v1::BackupView) -> Html {
     let state = if backup.is_damaged {
         (Tone::Failed, "damaged")
     } else if backup.is_consistent {
@@ -36,7 +36,7 @@ pub(in crate::pages) fn consistency(backup: &v1::BackupView) -> Markup {
     html! { (badge(state)) " " span class="dim" { (backup.consistency) } }
 }
 
-pub(in crate::pages) fn restore_button(context: &Context, volume: &str, backup: &v1::BackupView) -> Markup {
+pub(in crate::pages) fn restore_button(context: &Context, volume: &str, backup: &v1::BackupView) -> Html {
     html! { @if !backup.is_damaged { (context.button("Restore", "restore", &[("volume", volume), ("id", backup.id.as_str())])) } }
 }
 
@@ -70,7 +70,7 @@ pub(in crate::pages) async fn render(context: &Context, volume: &str) -> Page {
     Page::new(volume, &command, vec![widgets::heading(volume, facts, actions), problems, backups, operations])
 }
 
-fn table(context: &Context, series: &v1::BackupSeries) -> Markup {
+fn table(context: &Context, series: &v1::BackupSeries) -> Html {
     let mut rows = series.backups.iter().rev().map(|it| {
         html! { tr id={ "backup-" (it.id) } {
             td { (time(it.at_ms)) }
@@ -89,7 +89,7 @@ fn table(context: &Context, series: &v1::BackupSeries) -> Markup {
 }
 
 /// The latest operations on an app or a volume, or on anything if `target` is empty. Empty if there are none.
-pub(in crate::pages) async fn operations(context: &Context, target: &str) -> Markup {
+pub(in crate::pages) async fn operations(context: &Context, target: &str) -> Html {
     let request = v1::GetBackupOperationsRequest::default();
     let reply = context.sample(rpc::backups::GET_OPERATIONS, request).await;
     let mut operations = reply.unwrap_or_default().operations;
@@ -112,7 +112,7 @@ pub(in crate::pages) async fn operations(context: &Context, target: &str) -> Mar
 }
 
 /// The latest drills of `apps`. The button is for the page of one app.
-pub(in crate::pages) async fn drills(context: &Context, apps: Vec<String>, page_app: &str) -> Markup {
+pub(in crate::pages) async fn drills(context: &Context, apps: Vec<String>, page_app: &str) -> Html {
     let mut drills = Vec::new();
     for target in apps.into_iter().take(DRILL_APPS_MAX) {
         // An app whose release mounts no volume any more has none.

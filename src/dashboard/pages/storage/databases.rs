@@ -4,7 +4,7 @@ use super::{backup_store, volumes};
 use crate::pages::{Context, Page, monitoring};
 use crate::states::{State, Tone};
 use crate::widgets::{self, Bytes, badge, link, local_time, prose, section, time};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
 pub(in crate::pages) async fn list(context: &Context) -> Page {
@@ -26,7 +26,7 @@ pub(in crate::pages) async fn list(context: &Context) -> Page {
     Page::new("Databases", "nodectl db ls", vec![widgets::heading("Databases", html! {}, actions), body])
 }
 
-fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Markup {
+fn table(context: &Context, mut databases: Vec<v1::DatabaseStatus>) -> Html {
     databases.retain(|it| {
         context.matches(&|| {
             let apps: Vec<&str> = it.attachments.iter().map(|attachment| attachment.app.as_str()).collect();
@@ -112,7 +112,7 @@ pub(in crate::pages) async fn render(context: &Context, name: &str) -> Page {
 }
 
 /// The databases of an app.
-pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Markup {
+pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Html {
     let databases = match context.databases("").await {
         Ok(databases) => databases,
         Err(error) => return section("Databases", html! {}, widgets::unavailable(&error)),
@@ -127,7 +127,7 @@ pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Markup {
     section("Databases", action, attachments(context, &databases, app))
 }
 
-fn usage(usage: &v1::DatabaseUsage) -> Markup {
+fn usage(usage: &v1::DatabaseUsage) -> Html {
     let disk_used = usage.disk_bytes.saturating_sub(usage.disk_free_bytes);
     html! { dl class="metrics" {
         div { dt { "Connections" } dd {
@@ -143,7 +143,7 @@ fn usage(usage: &v1::DatabaseUsage) -> Markup {
 }
 
 /// Postgres's blocking sessions and slowest statements, or Valkey's memory.
-async fn activity(context: &Context, status: &v1::DatabaseStatus) -> Markup {
+async fn activity(context: &Context, status: &v1::DatabaseStatus) -> Html {
     if !status.members.iter().any(|member| member.role == "primary" && member.ready) {
         return html! {};
     }
@@ -173,7 +173,7 @@ async fn activity(context: &Context, status: &v1::DatabaseStatus) -> Markup {
 }
 
 /// Empty without any.
-fn users(status: &v1::DatabaseStatus) -> Markup {
+fn users(status: &v1::DatabaseStatus) -> Html {
     let mut rows = status.users.iter().map(|it| {
         html! { tr {
             td { (it.name) }
@@ -186,7 +186,7 @@ fn users(status: &v1::DatabaseStatus) -> Markup {
     html! { @if !status.users.is_empty() { (section("Users", hint, table)) } }
 }
 
-fn members(context: &Context, status: &v1::DatabaseStatus) -> Markup {
+fn members(context: &Context, status: &v1::DatabaseStatus) -> Html {
     let mut rows = status.members.iter().map(|it| {
         let tone = if it.ready { Tone::Ready } else { Tone::Degraded };
         html! { tr id={ "member-" (it.slot) } {
@@ -201,7 +201,7 @@ fn members(context: &Context, status: &v1::DatabaseStatus) -> Markup {
     widgets::table(&["Member", "Role", "State", "Lag", "Node", "Zone"], "No members.", &mut rows)
 }
 
-fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
+fn backups(context: &Context, status: &v1::DatabaseStatus) -> Html {
     let (backups, is_postgres) = (status.backups.clone().unwrap_or_default(), status.engine == "postgres");
     let volume = format!("{}/data.1", status.name);
     let actions = html! {
@@ -233,7 +233,7 @@ fn backups(context: &Context, status: &v1::DatabaseStatus) -> Markup {
 }
 
 /// Those of `app`, or all if it is empty.
-fn attachments(context: &Context, databases: &[v1::DatabaseStatus], app: &str) -> Markup {
+fn attachments(context: &Context, databases: &[v1::DatabaseStatus], app: &str) -> Html {
     let all = databases.iter().flat_map(|database| database.attachments.iter().map(move |it| (database, it)));
     let shown: Vec<_> = all.filter(|(_, it)| app.is_empty() || it.app == app).collect();
     let mut rows = shown.into_iter().map(|(database, it)| html! { tr id={ "attachment-" (database.name) "-" (it.app) } {
@@ -257,7 +257,7 @@ fn attachments(context: &Context, databases: &[v1::DatabaseStatus], app: &str) -
     widgets::table(&[first, "Variable", ""], empty, &mut rows)
 }
 
-fn state_badge(status: &v1::DatabaseStatus) -> Markup {
+fn state_badge(status: &v1::DatabaseStatus) -> Html {
     let tone = match status.state.as_str() {
         "ready" => Tone::Ready,
         "failed" | "unavailable" => Tone::Failed,

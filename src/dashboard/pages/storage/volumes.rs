@@ -4,7 +4,7 @@ use super::{backup_store, backups};
 use crate::pages::{Context, Page};
 use crate::states::{self, Tone};
 use crate::widgets::{self, Bytes, badge, link, prose, section, time};
-use maud::{Markup, html};
+use maud::{Html, html};
 use nodectl_model::app::volume::layer_files::is_trash_name;
 use nodectl_proto::{rpc, v1};
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
 }
 
 /// `app` is empty for all apps.
-pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
+pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Vec<Html> {
     let request = v1::ListVolumesRequest { app: app.to_owned(), stale: true, ..Default::default() };
     let mut volumes = match context.read(rpc::volumes::LIST, request.clone()).await {
         Ok(reply) => reply.volumes,
@@ -90,7 +90,7 @@ fn name_of(record: Option<&v1::VolumeRecord>) -> String {
 }
 
 /// Includes deleted volumes that still have backups, and puts problems first.
-fn table(context: &Context, volumes: &[v1::VolumeView], list: &v1::ListBackupsReply) -> Markup {
+fn table(context: &Context, volumes: &[v1::VolumeView], list: &v1::ListBackupsReply) -> Html {
     type Row<'a> = (Option<&'a v1::VolumeView>, Option<&'a v1::BackupSeries>);
     let mut by_name: BTreeMap<String, Row<'_>> = BTreeMap::new();
     for volume in volumes {
@@ -116,7 +116,7 @@ fn row(
     volume: Option<&v1::VolumeView>,
     series: Option<&v1::BackupSeries>,
     is_on: bool,
-) -> Markup {
+) -> Html {
     let newest = series.and_then(|series| series.backups.last());
     // Only the server knows whether missing data is the cause. It refuses a reset otherwise.
     let is_down = context.app(app_of(name)).map(states::counts).is_some_and(|(ready, wanted)| ready < wanted);
@@ -150,7 +150,7 @@ fn row(
 }
 
 /// Empty if there is nothing in it.
-async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Markup {
+async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Html {
     let reply = context.sample(rpc::volume_lifecycle::LIST_DELETED, request).await;
     let deleted = reply.unwrap_or_default().volumes;
     let is_of_postgres = |volume: &str| {

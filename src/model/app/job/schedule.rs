@@ -9,7 +9,7 @@ use crate::syntax::suggest::nearest;
 use croner::parser::{CronParser, FixedTimeRule};
 use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
 use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneDatabase};
-use jiff::{SignedDuration, Timestamp, Zoned, civil};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime, civil};
 use std::cmp::Ordering;
 use std::time::Duration;
 
@@ -127,7 +127,7 @@ impl Schedule {
 
     fn local(&self, ms: u64) -> Option<LocalTime> {
         let time = Timestamp::from_second((ms / 1000).try_into().ok()?).ok()?;
-        Some(LocalTime(time.to_zoned(self.zone.clone())))
+        Some(LocalTime(time.to_zoned_datetime(self.zone.clone())))
     }
 }
 
@@ -237,7 +237,7 @@ fn parse_cron(expression: &str) -> Result<Cron, String> {
 
 /// Adapts our version of jiff to croner, whose own adapter is for another major version.
 #[derive(Clone)]
-struct LocalTime(Zoned);
+struct LocalTime(ZonedDateTime);
 
 impl LocalTime {
     fn unix_ms(&self) -> Option<u64> {
@@ -271,8 +271,10 @@ impl CronDateTime for LocalTime {
         let [month, day, hour, minute, second] =
             [time.month(), time.day(), time.hour(), time.minute(), time.second()].map(|part| part as i8);
         let time = civil::DateTime::new(year, month, day, hour, minute, second, 0);
-        let ambiguous = self.0.time_zone().to_ambiguous_zoned(time.map_err(|_| CronError::InvalidDate)?);
-        let resolved = |time: Result<Zoned, jiff::Error>| time.map(Self).map_err(|_| CronError::InvalidTime);
+        let ambiguous =
+            self.0.time_zone().to_ambiguous_zoned_datetime(time.map_err(|_| CronError::InvalidDate)?);
+        let resolved =
+            |time: Result<ZonedDateTime, jiff::Error>| time.map(Self).map_err(|_| CronError::InvalidTime);
 
         Ok(match ambiguous.offset() {
             AmbiguousOffset::Unambiguous { .. } => Resolution::Single(resolved(ambiguous.earlier())?),

@@ -41,8 +41,10 @@ impl Decider {
         let others = || inputs.reports.values().filter(|other| other.member.slot != primary.slot);
         if inputs.running_primary().is_some() && others().any(|other| other.state == State::Copying) {
             // An election would interrupt the copy, which is about to give the primary a standby.
-            return Some(Decision::quiet(Roles { blocked: None, ..roles.clone() }))
-                .filter(|_| roles.blocked.is_some());
+            return roles
+                .blocked
+                .is_some()
+                .then_some(Decision::quiet(Roles { blocked: None, ..roles.clone() }));
         }
 
         let is_heard = others().any(|other| other.state == State::Standby { is_streaming: true });

@@ -73,7 +73,7 @@ fn apply(
     for mount in items(&config["mounts"]) {
         let Some(path) = mount["filePath"].as_str().filter(|path| !path.is_empty()) else { continue };
         let (path, content) = (renderer.render(path, "")?, renderer.render(&plain(&mount["content"]), path)?);
-        let content = Some(content).filter(|_| !path.ends_with('/'));
+        let content = (!path.ends_with('/')).then_some(content);
         draft.files.push(File { path: Path::new("files").join(normalize(Path::new(&path))), content });
     }
 

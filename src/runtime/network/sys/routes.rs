@@ -33,7 +33,7 @@ pub fn add_address(socket: &mut Socket, link: u32, address: Ipv4Addr, prefix_len
 /// Gives the link the subnet's first address, but no route.
 pub fn add_unrouted_address(socket: &mut Socket, link: u32, subnet: Subnet) -> io::Result<()> {
     let mut message = address_message(link, subnet.gateway(), subnet.prefix_len());
-    message.attributes.push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+    message.attributes.push(AddressAttribute::Flags(AddressFlags::NoPrefixRoute));
     present_is_fine(send(socket, CREATE, &RouteNetlinkMessage::NewAddress(message)))
 }
 
@@ -97,8 +97,8 @@ fn route_message(link: u32, to: Subnet, route: Route) -> RouteMessage {
 }
 
 fn send(socket: &mut Socket, flags: u16, message: &RouteNetlinkMessage) -> io::Result<()> {
-    let mut payload = vec![0; message.buffer_len()];
-    message.emit(&mut payload);
+    let mut payload = Vec::new();
+    message.emit(&mut payload).map_err(io::Error::other)?;
     socket.request(Message::new(message.message_type(), flags, &payload))
 }
 

@@ -151,7 +151,8 @@ impl Resources {
             compare::changes(&self.file, &observed, &BTreeMap::new(), false).map_err(Failure::of_manifest)?
         {
             change.show(out)?;
-            Box::pin(change.perform(client, out)).await?;
+            // The status tells only of Ctrl-C, which `dev` handles itself.
+            let _ = Box::pin(change.perform(client, out)).await?;
         }
         Ok(())
     }
