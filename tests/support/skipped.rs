@@ -109,7 +109,11 @@ pub fn log_path() -> io::Result<PathBuf> {
     // Containers repeat process ids, so the name also has the start time: proc_pid_stat(5), field 22.
     let stat = fs::read_to_string(format!("/proc/{cargo}/stat"))?;
     let started = stat.rsplit(')').next().and_then(|fields| fields.split_whitespace().nth(19)).unwrap_or("0");
-    Ok(std::env::current_exe()?.with_file_name(format!("skipped-{cargo}-{started}.txt")))
+
+    // Each suite has a directory of its own below cargo's `build`.
+    let program = std::env::current_exe()?;
+    let shared = program.ancestors().find(|path| path.ends_with("build")).ok_or(io::ErrorKind::NotFound)?;
+    Ok(shared.join(format!("skipped-{cargo}-{started}.txt")))
 }
 
 fn record(reason: &str) -> io::Result<()> {
