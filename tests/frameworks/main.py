@@ -2,7 +2,7 @@
 """Generates a project of each framework, and deploys it as docs/frameworks.md says.
 
 Each app must accept a form over HTTPS, serve its assets, and be redeployed under load without a
-failed request. Needs root, mmdebstrap, Postgres, Node.js 20.19, and the registries of Debian, PyPI
+failed request. Needs root, mmdebstrap, Postgres, Node.js 26, and the registries of Debian, PyPI
 and npm. The node and its builds run offline, in a network namespace.
 
 With --buildpacks and --stack, Heroku's real buildpacks replace the stand-ins. They download runtimes
