@@ -1,16 +1,19 @@
-//! Follows a rollout across reconnects, printing progress (`deploy_screen.rs`) or NDJSON, then the
-//! result (`deploy_end.rs`). Disconnecting does not stop the rollout.
+//! Follows a rollout across reconnects, printing progress (`screen.rs`) or NDJSON, then the
+//! result (`end.rs`). Disconnecting does not stop the rollout.
 
-use super::deploy_end::{PreviousInstances, finish, show_warning};
-use super::deploy_screen::{Screen, zones};
+mod end;
+mod screen;
+
 use crate::client::follow::{self, Backoff};
 use crate::client::{Client, request};
 use crate::commands::regions::overview;
 use crate::failure::Failure;
 use crate::output::{Out, Tone, say, states, units};
 use crate::views::{self, DeployLine};
+use end::{PreviousInstances, finish, show_warning};
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, StatusRequest, WatchDeploymentRequest};
+use screen::{Screen, zones};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tonic::Status;

@@ -1,6 +1,6 @@
 //! Prints a rollout's result: the serving release, or the reason the new one failed.
 
-use super::deploy_watch::Rollout;
+use super::Rollout;
 use crate::failure::Failure;
 use crate::output::escapes::harmless;
 use crate::output::{Out, Tone, plain, say, states};
