@@ -107,8 +107,28 @@ fn symlink_in_a_volume_cannot_redirect_another_into_proc() {
     bind(&mut scene, witness.path(), "/first/link");
 
     let reason = scene.create().refused();
-    assert!(reason.contains("/proc/sys/kernel") && reason.contains("inside /proc"), "{reason}");
+    assert!(reason.contains("/first/link is not a valid mount under /proc"), "{reason}");
     witness.is_unharmed();
+}
+
+/// A caller may cover this file, but an image may not.
+#[test]
+fn symlink_in_a_volume_cannot_redirect_a_file_over_meminfo() {
+    if is_other_runtime() {
+        return;
+    }
+
+    let mut scene = Scene::running("true");
+    let first = scene.path("first");
+    let file = scene.path("file");
+    fs::create_dir(&first).expect("a folder");
+    fs::write(&file, "").expect("a file");
+    symlink("/proc/meminfo", first.join("link")).expect("a link");
+    bind(&mut scene, &first, "/first");
+    bind(&mut scene, &file, "/first/link");
+
+    let reason = scene.create().refused();
+    assert!(reason.contains("/proc/meminfo") && reason.contains("inside /proc"), "{reason}");
 }
 
 /// Old Debian and Ubuntu have these.
@@ -202,5 +222,5 @@ fn volume_symlinks_resolve_dotdot_but_cannot_cover_proc() {
     symlink("/proc", first.join("over")).expect("a link");
     bind(&mut scene, witness.path(), "/first/over");
     let reason = scene.create().refused();
-    assert!(reason.contains("not of type proc"), "{reason}");
+    assert!(reason.contains("/first/over cannot be mounted because it is not type proc"), "{reason}");
 }

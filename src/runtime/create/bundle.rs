@@ -113,7 +113,8 @@ impl Error {
 /// Whether `more` would add nothing to `reason`.
 fn already_mentions(reason: &str, more: &str) -> bool {
     let innermost = reason.rsplit(": ").next().unwrap_or_default();
-    more.contains(innermost) || reason.contains(more)
+    let adds_path = more.split('"').any(|quoted| quoted.starts_with('/') && !reason.contains(quoted));
+    !adds_path && (more.contains(innermost) || reason.contains(more))
 }
 
 /// Captures libcontainer's error log in a memory file, which its forked processes share.

@@ -1,7 +1,7 @@
 //! Adapts a bundle's configuration for libcontainer. Pure except for lookups in the root
 //! filesystem.
 //!
-//! libcontainer 0.7 is given what it does well, and not what it does otherwise than the
+//! libcontainer is given what it does well, and not what it does otherwise than the
 //! specification or a caller wants: hooks (their state lacks a pid, or has the wrong status),
 //! propagation and `tmpcopyup` of mounts, a read-only /dev, read-only paths (nothing could be executed
 //! in them), masked paths (it masks a link and not what that leads to), control groups as a writable mount
@@ -67,10 +67,9 @@ pub(super) fn adapt(
     let mounts: Result<Vec<Vec<Mount>>, _> =
         mounts.into_iter().map(|m| adapt_mount(m, record, &host, &mut inside)).collect();
     let mounts = mounts?.concat();
-    let bound: Vec<(PathBuf, PathBuf)> = mounts.iter().filter_map(bound_dir).collect();
     let (mut mounts, aside) = put_aside(mounts, inside.terminal_owner.is_some(), devices::has_own(spec))?;
     follow_links(&mut mounts, &record.rootfs, &inside);
-    mounts.extend(devices::scaffold()?);
+    mounts.push(devices::placeholder()?);
     inside.aside = aside;
     spec.set_mounts(Some(mounts));
 
@@ -85,7 +84,7 @@ pub(super) fn adapt(
 
     adapt_hooks(spec, container, hooks, &mut inside)?;
     if let Some(linux) = spec.linux_mut() {
-        adapt_linux(linux, record, user_namespace, &bound);
+        adapt_linux(linux, record, user_namespace);
         let from_root = |paths: &Option<Vec<String>>| {
             paths.iter().flatten().map(|path| Path::new("/").join(path)).collect()
         };
@@ -342,33 +341,19 @@ pub(super) fn hooks_payload(spec: &Spec, container: &Container) -> Value {
     json!({
         CREATE_RUNTIME: runtime_hooks(&hooks),
         CREATE_CONTAINER: hooks.create_container(),
+        "listed_devices": listed_devices(spec, &container.record.bundle),
         DEVICES: (&container.record.rootfs, has_terminal && devices::has_own(spec), host_mounts::named_in_proc(spec)),
         "state": container.state_as(super::record::Status::Created, 0),
     })
 }
 
-/// Where a folder is bound below /dev, and which.
-fn bound_dir(mount: &Mount) -> Option<(PathBuf, PathBuf)> {
-    let (place, source) = (mount.destination(), mount.source().as_ref()?);
-    (is_bind(mount) && place.starts_with("/dev") && source.is_dir()).then(|| (place.clone(), source.clone()))
-}
-
-/// `bound`: folders below /dev that may have some of the devices.
-fn adapt_linux(
-    linux: &mut Linux,
-    record: &super::record::Record,
-    user_namespace: Option<PathBuf>,
-    bound: &[(PathBuf, PathBuf)],
-) {
-    linux.set_cgroups_path(Some(record.cgroup.path.clone().into()));
-    // runc's callers say `rslave` and mean `slave`.
-    let plain = |propagation: &String| propagation.strip_prefix('r').unwrap_or(propagation).to_owned();
-    linux.set_rootfs_propagation(linux.rootfs_propagation().as_ref().map(plain));
-
+/// The devices of the specification that no folder bound below /dev has already.
+fn listed_devices(spec: &Spec, bundle: &Path) -> Vec<LinuxDevice> {
     // Of two of one path the later counts.
-    let devices = linux.devices().clone().unwrap_or_default();
+    let devices = spec.linux().as_ref().and_then(|linux| linux.devices().clone()).unwrap_or_default();
     let is_last = |at: usize| devices[at + 1..].iter().all(|later| later.path() != devices[at].path());
 
+    let bound: Vec<_> = spec.mounts().iter().flatten().filter_map(|mount| bound_dir(mount, bundle)).collect();
     let is_there = |device: &LinuxDevice| {
         let in_dir = |(place, source): &(PathBuf, PathBuf)| {
             device.path().strip_prefix(place).is_ok_and(|name| source.join(name).symlink_metadata().is_ok())
@@ -379,8 +364,20 @@ fn adapt_linux(
     let is_made = |at: &usize| {
         is_last(*at) && devices[*at].path() != Path::new("/dev/ptmx") && !is_there(&devices[*at])
     };
-    let kept = (0..devices.len()).filter(is_made).map(|at| devices[at].clone()).collect();
-    linux.set_devices(Some(kept));
+    (0..devices.len()).filter(is_made).map(|at| devices[at].clone()).collect()
+}
+
+/// Where a folder is bound below /dev, and which.
+fn bound_dir(mount: &Mount, bundle: &Path) -> Option<(PathBuf, PathBuf)> {
+    let (place, source) = (mount.destination(), bundle.join(mount.source().as_ref()?));
+    (is_bind(mount) && place.starts_with("/dev") && source.is_dir()).then(|| (place.clone(), source))
+}
+
+fn adapt_linux(linux: &mut Linux, record: &super::record::Record, user_namespace: Option<PathBuf>) {
+    linux.set_cgroups_path(Some(record.cgroup.path.clone().into()));
+    // runc's callers say `rslave` and mean `slave`.
+    let plain = |propagation: &String| propagation.strip_prefix('r').unwrap_or(propagation).to_owned();
+    linux.set_rootfs_propagation(linux.rootfs_propagation().as_ref().map(plain));
 
     if let Some(resources) = linux.resources_mut().as_mut().filter(|_| record.cgroup.layout == Layout::V1) {
         let exact = device_rules::exact(resources.devices().as_deref().unwrap_or_default()).ok();

@@ -1,9 +1,9 @@
 //! Creates devices and symlinks in a bundle's /dev.
 //!
-//! libcontainer 0.7 makes them by paths of the host: whoever can write to the root, and swaps its /dev for a link, has
-//! them made anywhere. It also fails on what an image or an earlier container has there. So it makes them on a scaffold,
-//! a memory file system that covers the whole root and that nobody else sees. Before any other hook one of ours takes
-//! that away, and gives /dev what it lacks of all that came to be (docs/design/0010).
+//! libcontainer makes them by paths of the host: whoever can write to the root, and swaps its /dev for a link, has them
+//! made anywhere. It also fails on what an image or an earlier container has there. It makes none in a /dev that is a bind
+//! mount, so it is given a placeholder. Before any other hook, ours takes that away, makes the devices on a scaffold that
+//! covers the whole root, and gives /dev those that it lacks (docs/design/0010).
 //!
 //! Paths of the root are followed inside it only: its links are an image's.
 
@@ -12,11 +12,13 @@ use crate::exec::enter::enter_mounts;
 use crate::host::sys;
 use crate::rootfs::rootdir::Root;
 use crate::rootfs::staging::mount_over;
+use libcontainer::rootfs::Device;
+use libcontainer::rootfs::utils::default_devices;
 use nodectl_base::errors::chain;
-use oci_spec::runtime::{Mount, MountBuilder, Spec};
+use oci_spec::runtime::{LinuxDevice, Mount, MountBuilder, Spec};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
-use rustix::mount::{OpenTreeFlags, UnmountFlags};
+use rustix::mount::{MountFlags, OpenTreeFlags, UnmountFlags};
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -28,6 +30,16 @@ const DEV: &str = "/dev";
 const PLACE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const NEW: OFlags = OFlags::CREATE.union(OFlags::EXCL).union(OFlags::WRONLY).union(OFlags::CLOEXEC);
 const CONSOLE: &str = "console";
+/// A harmless directory that every host has, every user may enter, and nothing is mounted in.
+const PLACEHOLDER: &str = "/proc/sys/kernel/random";
+/// The names in /dev, and their targets (runtime-linux.md, "Dev symbolic links").
+const LINKS: [(&str, &str); 5] = [
+    ("fd", "/proc/self/fd"),
+    ("stdin", "/proc/self/fd/0"),
+    ("stdout", "/proc/self/fd/1"),
+    ("stderr", "/proc/self/fd/2"),
+    ("ptmx", "pts/ptmx"),
+];
 
 /// Whether nothing is mounted at its /dev.
 pub(super) fn has_own(spec: &Spec) -> bool {
@@ -52,9 +64,10 @@ pub(super) fn cover(place: &str) -> oci_spec::Result<Mount> {
     MountBuilder::default().destination(place).typ("tmpfs").source("tmpfs").options(options).build()
 }
 
-/// The mounts that come after all others.
-pub(super) fn scaffold() -> oci_spec::Result<[Mount; 2]> {
-    Ok([cover("/")?, cover(DEV)?])
+/// The mount that comes after all others.
+pub(super) fn placeholder() -> oci_spec::Result<Mount> {
+    let options = ["bind", "ro"].map(str::to_owned).to_vec();
+    MountBuilder::default().destination(DEV).typ("bind").source(PLACEHOLDER).options(options).build()
 }
 
 /// An entry of the temporary /dev, with its relative path.
@@ -65,16 +78,23 @@ enum DevEntry {
     Node(PathBuf, OwnedFd),
 }
 
-/// Takes the scaffold away from the root of the process `pid`, which has not entered it yet. This process stays in its
-/// namespaces. `needs_console`: a terminal is to be mounted at a /dev/console that may be an image's.
+/// Puts the default and the `listed` devices in the root of the process `pid`, which has not entered it yet. This process
+/// stays in its namespaces. `needs_console`: a terminal is to be mounted at a /dev/console that may be an image's.
 ///
 /// # Errors
 /// Something can't be put in the root's /dev.
-pub(super) fn install(pid: i32, rootfs: &Path, needs_console: bool) -> io::Result<()> {
+pub(super) fn install(
+    pid: i32,
+    rootfs: &Path,
+    listed: Vec<LinuxDevice>,
+    needs_console: bool,
+) -> io::Result<()> {
     enter_mounts(pid)?;
     // One for each device, and a privileged container has all of the host's.
     sys::raise_file_limit();
 
+    remove_placeholder(rootfs)?;
+    make_scaffold(rootfs, listed)?;
     let dev = rustix::fs::open(rootfs.join("dev"), PLACE, Mode::empty())?;
     if needs_console {
         // It is mounted there by who opens what he finds: an image may have a pipe or a device.
@@ -82,13 +102,44 @@ pub(super) fn install(pid: i32, rootfs: &Path, needs_console: bool) -> io::Resul
         rustix::fs::openat(&dev, CONSOLE, NEW, Mode::from_raw_mode(0o644))?;
     }
 
-    let mut made = Vec::new();
+    let mut made = Vec::from(LINKS.map(|(name, target)| DevEntry::Link(name.into(), target.into())));
+    if Path::new("/proc/kcore").exists() {
+        made.push(DevEntry::Link("kcore".into(), "/proc/kcore".into()));
+    }
     gather(&dev, Path::new(""), &mut made)?;
     rustix::mount::unmount(rootfs, UnmountFlags::DETACH)?;
 
     let root = Root::open(rootfs, 0).map_err(io::Error::other)?;
     rustix::process::umask(Mode::empty());
     made.iter().try_for_each(|made| supply(&root, made))
+}
+
+/// Fails if /dev has been swapped, since the placeholder would then stay, and another mount would go.
+fn remove_placeholder(rootfs: &Path) -> io::Result<()> {
+    let root = Root::open(rootfs, 0).map_err(io::Error::other)?;
+    let dev = folder(&root, Path::new(""))?;
+    let found = rustix::fs::fstat(&dev)?;
+    let expected = rustix::fs::stat(PLACEHOLDER)?;
+    if (found.st_dev, found.st_ino) != (expected.st_dev, expected.st_ino) {
+        return Err(io::Error::other("it was moved while the container was being created"));
+    }
+    Ok(rustix::mount::unmount(sys::fd_path(&dev), UnmountFlags::DETACH)?)
+}
+
+/// Covers the root with a memory file system that nobody else sees, and that has only the devices.
+fn make_scaffold(rootfs: &Path, mut devices: Vec<LinuxDevice>) -> io::Result<()> {
+    if let Some(device) = devices.iter().find(|device| !device.path().starts_with(DEV)) {
+        return Err(io::Error::other(format!("the device {} is not below {DEV}", device.path().display())));
+    }
+    let mut defaults = default_devices();
+    defaults.retain(|default| devices.iter().all(|device| device.path() != default.path()));
+    devices.extend(defaults);
+
+    rustix::mount::mount("tmpfs", rootfs, "tmpfs", MountFlags::NOSUID | MountFlags::NOEXEC, c"mode=755")?;
+    std::fs::create_dir(rootfs.join("dev"))?;
+    // A user namespace cannot make devices, so it gets mounts of the host's.
+    let binds = libcontainer::utils::is_in_new_userns()?;
+    Device::new().create_devices(rootfs, &devices, binds).map_err(|error| io::Error::other(chain(&error)))
 }
 
 fn stat_at(dir: &OwnedFd, name: impl rustix::path::Arg) -> Result<Statx, Errno> {
@@ -114,10 +165,6 @@ fn gather(dir: &OwnedFd, path: &Path, made: &mut Vec<DevEntry>) -> io::Result<()
             FileType::Directory => {
                 made.push(DevEntry::Folder(path.clone()));
                 gather(&rustix::fs::openat(dir, name, PLACE, Mode::empty())?, &path, made)?;
-            }
-            FileType::Symlink => {
-                let leads_to = rustix::fs::readlinkat(dir, name, Vec::new())?;
-                made.push(DevEntry::Link(path, OsStr::from_bytes(leads_to.as_bytes()).into()));
             }
             _ => made.push(DevEntry::Node(path, rustix::mount::open_tree(dir, name, clone)?)),
         }

@@ -185,7 +185,9 @@ fn run_hooks(point: &OsStr, hooks_input: &OsStr) -> Result<(), String> {
         let pid = serde_json::from_value(by_libcontainer["pid"].clone()).map_err(|e| e.to_string())?;
         let (rootfs, needs_console, in_proc): (PathBuf, bool, Option<Vec<PathBuf>>) =
             serde_json::from_value(hooks_input[point].take()).map_err(|e| e.to_string())?;
-        devices::install(pid, &rootfs, needs_console)
+        let listed =
+            serde_json::from_value(hooks_input["listed_devices"].take()).map_err(|e| e.to_string())?;
+        devices::install(pid, &rootfs, listed, needs_console)
             .map_err(|e| format!("could not make devices in the root's /dev: {e}"))?;
         return in_proc
             .map_or(Ok(()), |named| host_mounts::refuse_strays(&rootfs, &named))
