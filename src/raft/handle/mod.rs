@@ -397,7 +397,7 @@ impl Handle {
         let metrics = self.inner.raft.metrics();
         let now = metrics.borrow_watched();
         let is_committed = now.membership_config == now.committed_membership_config;
-        now.membership_config.get_joint_config().get(1).filter(|_| is_committed).cloned()
+        now.membership_config.get_joint_config().get(1..)?.last().filter(|_| is_committed).cloned()
     }
 
     /// Takes a learner out of the membership.

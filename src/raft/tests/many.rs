@@ -381,10 +381,12 @@ async fn an_interrupted_voter_change_is_noticed_and_can_be_finished() {
     let (authority, dir) = (Authority::generate(7, clock::now()).unwrap(), tempfile::tempdir().unwrap());
     let one = start(&authority, dir.path(), 1, "127.0.0.1:0").await;
     let two = start(&authority, dir.path(), 2, "127.0.0.1:0").await;
+    let three = start(&authority, dir.path(), 3, "127.0.0.1:0").await;
     one.store.add_learner(2, two.member()).await.unwrap();
+    one.store.add_learner(3, three.member()).await.unwrap();
 
-    // One poll submits the joint configuration; the second step is never taken.
-    let voters = BTreeSet::from([1, 2]);
+    // Two new voters need a joint configuration. One poll submits it; the second step is never taken.
+    let voters = BTreeSet::from([1, 2, 3]);
     assert!(futures_util::FutureExt::now_or_never(one.store.set_voters(voters.clone())).is_none());
     until("a joint configuration", || one.store.unfinished_voters().as_ref() == Some(&voters)).await;
     assert!(!one.store.metrics().membership_settled);
