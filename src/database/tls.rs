@@ -17,7 +17,7 @@ pub(crate) fn create_certificate(layout: &Layout, environment: &Environment) -> 
 
 /// Returns the certificate and its key, in PEM.
 fn generate(host: &str) -> Result<(String, String), rcgen::Error> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name.push(DnType::CommonName, "nodectl database");
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))

@@ -32,7 +32,7 @@ impl Authority {
     /// # Errors
     /// The system's random source fails.
     pub fn generate(cluster: u128, now: Timestamp) -> Result<Self, Error> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let params = authority_params(format!("nodectl cluster {cluster:032x}"), now);
         let certificate = params.self_signed(&key)?.der().clone();
         Self::of(certificate, key)
@@ -45,7 +45,7 @@ impl Authority {
         cluster: u128,
         now: Timestamp,
     ) -> Result<(Self, CertificateDer<'static>), Error> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         // A name of its own, because clients look issuers up by name.
         let serial = nodectl_base::clock::random_u64();
         let mut params =
@@ -167,7 +167,7 @@ impl Request {
     /// # Errors
     /// The system's random source fails.
     pub fn generate() -> Result<Self, Error> {
-        Self::of(KeyPair::generate()?)
+        Self::of(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
     }
 
     /// A request for the key that `credentials` already have.

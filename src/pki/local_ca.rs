@@ -29,8 +29,9 @@ impl LocalCa {
 
     /// Loads the CA in `dir`, creating it on first use. Several nodes may do so at once.
     pub fn open(dir: &Path, now: Timestamp) -> Result<Self, Error> {
-        let key =
-            read_or_create(dir, &dir.join("local-ca.key"), || Ok(KeyPair::generate()?.serialize_pem()))?;
+        let key = read_or_create(dir, &dir.join("local-ca.key"), || {
+            Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem())
+        })?;
         let key = KeyPair::from_pem(&key)?;
         let root = read_or_create(dir, &Self::certificate_path(dir), || {
             let mut params = CertificateParams::default();
@@ -44,7 +45,8 @@ impl LocalCa {
     }
 
     pub fn issue(&self, hosts: Vec<String>, now: Timestamp) -> Result<EdgeCertificate, Error> {
-        let (key, not_after) = (KeyPair::generate()?, now.saturating_add(LEAF_LIFETIME));
+        let (key, not_after) =
+            (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?, now.saturating_add(LEAF_LIFETIME));
         let mut params = CertificateParams::new(hosts.clone())?;
         params.distinguished_name = name("nodectl development certificate".to_owned());
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

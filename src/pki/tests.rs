@@ -201,7 +201,7 @@ fn only_the_public_key_is_taken_from_a_csr() {
 
     let wanted = Identity { cluster: CLUSTER, role: Role::Server, id: 1 }.to_string();
     params.subject_alt_names = vec![rcgen::SanType::URI(wanted.as_str().try_into().unwrap())];
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let request = params.serialize_request(&key).unwrap().der().to_vec();
     let given = Identity { cluster: CLUSTER, role: Role::Worker, id: 2 };
     let issued = authority.issue(&request, given, clock::now(), SHORT_LIVED).unwrap();
@@ -213,7 +213,7 @@ fn only_the_public_key_is_taken_from_a_csr() {
         issuer.is_err() || {
             let mut forged = rcgen::CertificateParams::default();
             forged.subject_alt_names = vec![rcgen::SanType::URI(wanted.as_str().try_into().unwrap())];
-            let key = rcgen::KeyPair::generate().unwrap();
+            let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let leaf = forged.signed_by(&key, &issuer.unwrap()).unwrap().der().clone();
             let chain = vec![leaf, issued.clone(), authority.certificate().clone()];
             let key = rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();

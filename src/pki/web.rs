@@ -54,7 +54,7 @@ impl WebIssuer {
     }
 
     fn issue(&self, names: Vec<String>) -> Result<CertifiedKey, Error> {
-        let key = rcgen::KeyPair::generate()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let authority = self.keys.get().current.authority.clone();
         let chain =
             vec![authority.issue_for_hosts(&key, names, clock::now())?, authority.certificate().clone()];

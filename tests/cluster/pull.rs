@@ -44,7 +44,7 @@ impl Registry {
             "version: 0.1\nstorage: {{filesystem: {{rootdirectory: data}}}}\nhttp:\n  addr: {host}\n"
         );
         if is_private {
-            let key = rcgen::KeyPair::generate().unwrap();
+            let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let mut params = rcgen::CertificateParams::new([address.to_string()]).unwrap();
             params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
             write("cert.pem", params.self_signed(&key).unwrap().pem());

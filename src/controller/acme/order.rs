@@ -194,7 +194,9 @@ impl Attempt {
         self.record.url = None;
         self.record.progress = OrderProgress::default();
         let order = self.place_order(account).await?;
-        let key = SecretValue::new(KeyPair::generate()?.serialize_pem().into_bytes());
+        let key = SecretValue::new(
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem().into_bytes(),
+        );
         (self.record.url, self.key) = (Some(order.url().to_owned()), Some(key.clone()));
         self.save(None).await?;
 

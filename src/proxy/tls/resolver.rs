@@ -146,7 +146,7 @@ fn temporary_certificate(host: &str) -> Result<Arc<CertifiedKey>, LoadError> {
 }
 
 fn self_signed(params: &rcgen::CertificateParams) -> Result<Arc<CertifiedKey>, LoadError> {
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let chain = vec![params.self_signed(&key)?.der().clone()];
     let key = any_supported_type(&PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
     Ok(Arc::new(CertifiedKey::new(chain, key)))

@@ -12,7 +12,7 @@ fn client_names_a_closed_port_another_server_and_a_cdn() {
         for host in [&server, &laptop] {
             host.shell("mount -n --bind hosts /etc/hosts");
         }
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let params = rcgen::CertificateParams::new(["*.example.test".to_owned()]).unwrap();
         fs::write(lab.path("cert.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
         fs::write(lab.path("key.pem"), key.serialize_pem()).unwrap();
