@@ -161,7 +161,7 @@ fn request(
     let defaults = defaults.into_iter().filter(|(name, _)| !target.headers.contains_key(*name));
     let headers = defaults.chain(target.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     headers
-        .fold(hyper::Request::get(path), |request, (name, value)| request.header(name, value))
+        .fold(hyper::Request::get(path), |request, (name, value)| request.header(name, value.as_bytes()))
         .body(Empty::new())
 }
 

@@ -147,7 +147,7 @@ pub fn terminal_code(user: &str, code: &str) -> Response<Body> {
 }
 
 pub fn redirect(location: &str) -> Response<Body> {
-    let Ok(location) = HeaderValue::try_from(location) else {
+    let Ok(location) = HeaderValue::from_bytes(location.as_bytes()) else {
         return failure(StatusCode::BAD_REQUEST, "the next address is not a valid URL");
     };
 

@@ -52,7 +52,7 @@ impl RawClient {
             return self.clone();
         }
 
-        let (inner, tenant) = (self.clone(), http::HeaderValue::from_str(tenant).ok());
+        let (inner, tenant) = (self.clone(), http::HeaderValue::from_bytes(tenant.as_bytes()).ok());
         Self::new(move |mut request| {
             let Some(tenant) = tenant.clone() else {
                 return Box::pin(async { Err(Status::invalid_argument("invalid tenant name")) });
@@ -69,7 +69,7 @@ impl RawClient {
         }
 
         let inner = self.clone();
-        let fingerprint = http::HeaderValue::from_str(fingerprint).ok();
+        let fingerprint = http::HeaderValue::from_bytes(fingerprint.as_bytes()).ok();
         Self::new(move |mut request| {
             let Some(fingerprint) = fingerprint.clone() else {
                 return Box::pin(async { Err(Status::invalid_argument("invalid fingerprint of a plan")) });

@@ -230,7 +230,7 @@ fn response<const N: usize>(status: StatusCode, headers: [(&'static str, String)
 }
 
 fn set_header(response: &mut Response<Body>, name: &'static str, value: &str) {
-    if let Ok(value) = HeaderValue::from_str(value) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         response.headers_mut().insert(name, value);
     }
 }

@@ -183,8 +183,8 @@ impl Call<'_> {
             request.headers_mut().extend(self.request.headers.get(&name).map(|value| (name, value.clone())));
         }
 
-        let tenant =
-            HeaderValue::from_str(self.repository.tenant.as_str()).expect("a name is valid in a header");
+        let tenant = HeaderValue::from_bytes(self.repository.tenant.as_str().as_bytes())
+            .expect("a name is valid in a header");
         request.headers_mut().insert(TENANT_KEY, tenant);
         Ok(self.registry.replicas.send(owner, request).await?)
     }

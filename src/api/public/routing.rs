@@ -300,7 +300,7 @@ fn parse_headers(lines: &[String]) -> Result<HeaderMap, Fault> {
             headers
                 .try_append(
                     name.trim().parse::<HeaderName>().ok()?,
-                    value.trim().parse::<HeaderValue>().ok()?,
+                    HeaderValue::from_bytes(value.trim().as_bytes()).ok()?,
                 )
                 .ok()
         });

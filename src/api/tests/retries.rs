@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 pub(super) fn with_header(channel: &Channel, name: &'static str, value: &str) -> RawClient {
     let client = RawClient::from_channel(channel.clone());
-    let value = http::HeaderValue::from_str(value.trim()).unwrap();
+    let value = http::HeaderValue::from_bytes(value.trim().as_bytes()).unwrap();
     RawClient::new(move |mut request| {
         request.headers_mut().insert(name, value.clone());
         tower::Service::call(&mut client.clone(), request)

@@ -132,7 +132,10 @@ mod tests {
     use super::*;
 
     fn answer(method: Method, headers: &[(HeaderName, &str)]) -> Answer {
-        let headers = headers.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect();
+        let headers = headers
+            .iter()
+            .map(|(name, value)| (name.clone(), value.as_bytes().try_into().unwrap()))
+            .collect();
         let file = Validators { etag: "\"abc\"".into(), modified: modified(784_111_777), length: 100 };
         decide(&method, &headers, &file)
     }

@@ -176,7 +176,7 @@ fn text(status: StatusCode, text: &'static str) -> Response<Content> {
 
 fn insert(response: &mut Response<Content>, name: http::HeaderName, value: String) {
     // Everything that comes here is made of plain characters or was a header already.
-    if let Ok(value) = HeaderValue::from_str(&value) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         response.headers_mut().insert(name, value);
     }
 }

@@ -175,7 +175,7 @@ impl Session<'_> {
     async fn store(&mut self, pointer: &Pointer, action: &Value, directory: &Path) -> Result<(), Failure> {
         let mut headers = HeaderMap::new();
         for (name, value) in action["header"].as_object().into_iter().flatten() {
-            let value = value.as_str().and_then(|text| HeaderValue::from_str(text).ok());
+            let value = value.as_str().and_then(|text| HeaderValue::from_bytes(text.as_bytes()).ok());
             headers.extend(HeaderName::from_bytes(name.as_bytes()).ok().zip(value));
         }
         let response =

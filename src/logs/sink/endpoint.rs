@@ -191,7 +191,7 @@ fn complete_path(protocol: Protocol, written: &str) -> String {
 
 fn parse_header(text: &str) -> Result<(String, String), Error> {
     let parsed = text.split_once([':', '=']).and_then(|(name, value)| {
-        HeaderValue::from_str(value.trim()).ok()?;
+        HeaderValue::from_bytes(value.trim().as_bytes()).ok()?;
         Some((HeaderName::try_from(name.trim()).ok()?.as_str().to_owned(), value.trim().to_owned()))
     });
 
@@ -217,6 +217,11 @@ mod tests {
         let destination =
             Destination { protocol, url, password, headers: &headers, allows_cleartext_credentials: false };
         destination.parse().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn header_may_have_text_that_is_not_ascii() {
+        assert_eq!(parse_header("X-Site: Zürich").unwrap(), ("x-site".to_owned(), "Zürich".to_owned()));
     }
 
     #[test]

@@ -56,7 +56,7 @@ async fn post(
 ) -> reqwest::Result<(Response, Duration)> {
     let mut request = client.post(shipper.endpoint.url()).header("content-type", content_type).body(body);
     for (name, value) in &shipper.endpoint.headers {
-        request = request.header(name.as_str(), value.as_str());
+        request = request.header(name.as_str(), value.as_bytes());
     }
 
     let mut response = request.send().await?;

@@ -229,7 +229,7 @@ fn decode_settings(value: &HeaderValue) -> Settings {
 }
 
 pub fn set_cause(headers: &mut HeaderMap, cause: Option<String>) {
-    headers.extend(cause.and_then(|cause| Some((CAUSE, HeaderValue::try_from(cause).ok()?))));
+    headers.extend(cause.and_then(|cause| Some((CAUSE, HeaderValue::from_bytes(cause.as_bytes()).ok()?))));
 }
 
 /// Returns the error that the owner's proxy had with the app.

@@ -29,8 +29,8 @@ pub fn of_request(parts: &Parts) -> Result<Host, &'static str> {
                 return Err("unsupported scheme in the request target");
             }
 
-            let value =
-                HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid characters in the host")?;
+            let value = HeaderValue::from_bytes(authority.as_str().as_bytes())
+                .map_err(|_| "invalid characters in the host")?;
             // In HTTP/1 a proxy ignores `Host` when the target has a host; in HTTP/2 the two must agree.
             if parts.version >= Version::HTTP_2
                 && header.is_some_and(|header| !header.as_bytes().eq_ignore_ascii_case(value.as_bytes()))

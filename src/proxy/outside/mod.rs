@@ -133,7 +133,9 @@ impl Server {
             settings: Settings { connect_timeout, ..original.settings },
             ..UpstreamRequest::default()
         };
-        if let Some(Ok(host)) = self.service.host_header.as_deref().map(HeaderValue::from_str) {
+        if let Some(Ok(host)) =
+            self.service.host_header.as_deref().map(str::as_bytes).map(HeaderValue::from_bytes)
+        {
             request.headers.insert(HOST, host);
         }
 

@@ -203,7 +203,7 @@ impl Visit<'_> {
     /// The client's headers, with a description of its request.
     fn headers_for(&self, endpoint: &Endpoint, host: &str) -> Result<HeaderMap, Problem> {
         let value = |text: &str| {
-            HeaderValue::from_str(text)
+            HeaderValue::from_bytes(text.as_bytes())
                 .map_err(|_| Problem::Malformed("its target or host can't be passed on"))
         };
 

@@ -186,7 +186,8 @@ mod tests {
     use super::*;
 
     fn forward(is_trusted: bool, sent: &[(&str, &str)]) -> HeaderMap {
-        let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
+        let header =
+            |(name, value): &(&str, &str)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap());
         let mut headers: HeaderMap = sent.iter().map(header).collect();
         let peer = Peer::with([10, 0, 0, 1].into(), false, is_trusted);
         let origin = peer.origin(&headers, |ip| ip.to_string().starts_with("10."));

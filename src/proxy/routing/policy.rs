@@ -126,7 +126,7 @@ impl Route {
         let (options, prefix) = (self.options(), &self.matcher.rule.path);
         if options.strip_prefix
             && prefix != "/"
-            && let Ok(prefix) = HeaderValue::from_str(prefix)
+            && let Ok(prefix) = HeaderValue::from_bytes(prefix.as_bytes())
         {
             parts.headers.insert(X_FORWARDED_PREFIX, prefix);
         }

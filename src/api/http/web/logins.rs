@@ -214,7 +214,9 @@ impl Api {
         tenant: Option<&TenantName>,
     ) {
         let mut headers = HeaderMap::new();
-        if let Some(tenant) = tenant.and_then(|tenant| http::HeaderValue::from_str(tenant.as_str()).ok()) {
+        if let Some(tenant) =
+            tenant.and_then(|tenant| http::HeaderValue::from_bytes(tenant.as_str().as_bytes()).ok())
+        {
             headers.insert(TENANT_KEY, tenant);
         }
 
