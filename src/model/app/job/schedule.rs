@@ -198,6 +198,19 @@ fn parse_period(text: &str) -> Result<u64, String> {
     Ok(period.as_secs() * 1000)
 }
 
+/// Joins the fields, with a step of weekdays such as `5/2` running to day 7. croner stops it at Saturday, which would
+/// take Sunday out of stored schedules.
+fn with_steps_to_sunday(fields: &[&str]) -> String {
+    let Some((weekdays, others)) = fields.split_last() else { return String::new() };
+    let entries = weekdays.split(',').map(|entry| match entry.split_once('/') {
+        Some((first, step)) if !first.is_empty() && first.chars().all(char::is_alphanumeric) => {
+            format!("{first}-7/{step}")
+        }
+        _ => entry.to_owned(),
+    });
+    format!("{} {}", others.join(" "), entries.collect::<Vec<_>>().join(","))
+}
+
 fn parse_cron(expression: &str) -> Result<Cron, String> {
     let fields: Vec<&str> = expression.split_whitespace().collect();
     // A schedule for every hour follows elapsed time. Any other names times of day, which must
@@ -220,7 +233,7 @@ fn parse_cron(expression: &str) -> Result<Cron, String> {
         ));
     }
 
-    parser.parse(expression).map_err(|error| {
+    parser.parse(&with_steps_to_sunday(&fields)).map_err(|error| {
         let is_invalid = |index: &usize| {
             let mut alone = vec!["*"; fields.len()];
             alone[*index] = fields[*index];
@@ -348,6 +361,15 @@ mod tests {
                 assert_eq!(schedule.at_or_before(pair[1] - 1), Some(pair[0]), "{expression}");
                 assert_eq!(schedule.at_or_before(pair[1]), Some(pair[1]), "{expression}");
             }
+        }
+    }
+
+    #[test]
+    fn step_of_weekdays_reaches_sunday() {
+        for expression in ["0 0 * * 5/2", "0 0 * * FRI/2", "0 0 * * 3,1/2", "0 0 * * SUN/3"] {
+            let schedule = Schedule::new(expression, TimeZone::UTC).unwrap();
+            let saturday = schedule.parse_time("2026-01-03 12:00", false).unwrap();
+            assert_eq!(format_time(schedule.after(saturday).unwrap(), "UTC"), "2026-01-04T00:00:00Z");
         }
     }
 
