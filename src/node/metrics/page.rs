@@ -488,11 +488,25 @@ impl Value {
             Value::Gauge(value) => metric.encode_gauge(value),
             Value::Counter(value) => metric.encode_counter::<NoLabelSet, f64, f64>(value, None),
             Value::Histogram { bounds_us, taken, sum_us } => {
-                let bounds = bounds_us.iter().map(|us| *us as f64 / 1e6).chain([f64::MAX]);
+                let bounds = bounds_us.iter().map(|us| *us as f64 / 1e6).chain([f64::INFINITY]);
                 let buckets: Vec<(f64, u64)> = bounds.zip(taken.iter().copied()).collect();
                 let count = taken.iter().sum();
                 metric.encode_histogram::<NoLabelSet>(*sum_us as f64 / 1e6, count, &buckets, None)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_bucket_of_a_histogram_is_infinite() {
+        let value = Value::Histogram { bounds_us: &[500_000], taken: vec![2, 1], sum_us: 2_000_000 };
+        let page =
+            render(vec![Family { name: "wait", help: "A wait", unit: None, values: vec![(vec![], value)] }]);
+
+        assert!(page.contains("wait_bucket{le=\"0.5\"} 2\nwait_bucket{le=\"+Inf\"} 3\n"), "{page}");
     }
 }
