@@ -34,6 +34,9 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = args.collect();
     let verb = args.first().and_then(|verb| verb.to_str());
 
+    // The allocator has turned huge pages off for this process, and every container would inherit that.
+    let _ = rustix::thread::disable_transparent_huge_pages(false);
+
     // The name in `top`. The kernel would name a program executed from a descriptor by its number.
     let _ = rustix::thread::set_name(match verb {
         Some("shim") => c"nodectl-shim",

@@ -329,3 +329,14 @@ fn callers_supplementary_groups_are_not_inherited() {
         }
     }
 }
+
+#[test]
+fn container_may_use_huge_pages_like_its_caller() {
+    if cannot_run() {
+        return;
+    }
+
+    let status = std::fs::read_to_string("/proc/self/status").expect("this process");
+    let own = status.lines().find(|line| line.starts_with("THP_enabled")).expect("a kernel that reports it");
+    assert_eq!(Scene::running("grep THP_enabled /proc/self/status").run().trim(), own);
+}
