@@ -15,6 +15,7 @@ use nodectl_model::instance::{Desired, Instance};
 use nodectl_model::planted::{Bug, is_planted};
 use nodectl_model::reason::SHORTFALL_SEPARATOR;
 use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A deployment's message is replicated, so its lists are cut.
@@ -200,11 +201,23 @@ impl<'e, 'a> Estimate<'e, 'a> {
             return homes.filter_map(|id| state.nodes.get(&id)).map(|node| &**node).collect();
         }
 
-        let deadline = self.goal.deployment.map(|deployment| deployment.deadline_at);
-        let is_replaced_in_time = deadline.zip(process.due).is_some_and(|(deadline, due)| due < deadline);
+        let is_replaced_in_time =
+            self.deadline(process).zip(process.due).is_some_and(|(deadline, due)| due < deadline);
         let staying =
             process.current.iter().filter(|it| !(is_replaced_in_time && process.silent.contains(&it.id)));
         staying.filter_map(|instance| self.ctx.node_of(instance)).collect()
+    }
+
+    /// How long the rollout waits for an instance on a down node to be replaced. A restart or a move waits as long as
+    /// a deployment would. A revert does not wait, because a bad release serves meanwhile.
+    fn deadline(&self, process: &Process<'a>) -> Option<Timestamp> {
+        if let Some(deployment) = self.goal.deployment {
+            return Some(deployment.deadline_at);
+        }
+
+        let is_revert = process.old.iter().any(|(_, why)| matches!(why, Why::Release));
+        let release = self.goal.place.filter(|_| !is_revert)?;
+        Some(self.ctx.now.saturating_add(release.spec.deploy.deadline))
     }
 
     fn is_usable(&self, node: &Node) -> bool {
