@@ -6,6 +6,7 @@
 //!   log-archive/requests/CLASS/APP/    its requests for searches, within a budget
 //!   log-archive/copies/ID.NAME/APP/    the last minutes of another node
 //!   log-archive/sinks/NAME.json        how far a sink has got
+//!   log-archive/instances.json         the releases of recent instances
 //! ```
 //!
 //! `APP` is `APP.TENANT` outside the default tenant.
@@ -25,6 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 const POLICY_FILE: &str = "retention.json";
+const INSTANCES_FILE: &str = "instances.json";
 const ACCESS_CURSOR: &str = "proxy";
 /// A container still writes while it stops, after its instance has left the node's assignments.
 const DEPARTED_MS: u64 = 5 * 60_000;
@@ -46,7 +48,7 @@ pub struct Archive {
 }
 
 /// The facts about an instance that its spool files lack.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Instance {
     pub app: String,
     pub release: u64,
@@ -109,6 +111,13 @@ fn requests_since_ms(data_dir: &Path, path: &Path, now_ms: u64) -> u64 {
     since_ms
 }
 
+/// The instances that the previous process knew, as departed ones. Their last lines may not be archived yet.
+fn stored_instances(dir: &Path, now_ms: u64) -> BTreeMap<u64, (Instance, Option<u64>)> {
+    let bytes = std::fs::read(dir.join(INSTANCES_FILE)).unwrap_or_default();
+    let stored: Vec<(u64, Instance)> = serde_json::from_slice(&bytes).unwrap_or_default();
+    stored.into_iter().map(|(id, instance)| (id, (instance, Some(now_ms)))).collect()
+}
+
 impl Archive {
     /// Opens no stream, and cannot fail: a node must also start on a full disk.
     pub fn new(data_dir: &Path, now_ms: u64) -> Self {
@@ -117,12 +126,12 @@ impl Archive {
         let policy = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         Self {
             requests_since_ms: requests_since_ms(data_dir, &dir.join(REQUESTS_SINCE_FILE), now_ms),
+            instances: Mutex::new(stored_instances(&dir, now_ms)),
             dir,
             spool_dir: data_dir.join("logs"),
             opened_ms: now_ms,
             is_refilling: AtomicBool::new(false),
             streams: Mutex::default(),
-            instances: Mutex::default(),
             policy: Mutex::new(policy),
             sinks: Mutex::default(),
         }
@@ -165,7 +174,15 @@ impl Archive {
         for (_, departed_ms) in known.values_mut() {
             departed_ms.get_or_insert(now_ms);
         }
+        let has_new = current.keys().any(|id| !known.contains_key(id));
         known.extend(current.into_iter().map(|(id, instance)| (id, (instance, None))));
+
+        if has_new {
+            let stored: Vec<_> = known.iter().map(|(id, (instance, _))| (id, instance)).collect();
+            let json = serde_json::to_vec(&stored).expect("names and numbers are valid JSON");
+            // On a full disk, only the release of the last lines before a restart is lost.
+            _ = replace(&self.dir.join(INSTANCES_FILE), &json, false);
+        }
     }
 
     /// The apps that may be writing.

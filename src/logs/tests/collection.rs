@@ -145,3 +145,15 @@ fn an_archive_that_cannot_be_written_says_so_and_catches_up() {
     std::fs::remove_dir(obstacle).unwrap();
     assert_eq!((node.texts(all("shop")), node.gaps("shop")), (vec!["kept".to_owned()], vec![]));
 }
+
+#[test]
+fn lines_of_an_instance_that_left_just_before_a_restart_keep_their_release() {
+    let mut node = Node::new();
+    node.start("shop", 1, 2).write(NOW_MS, "of v2");
+    node.start("shop", 1, 3).write(NOW_MS + 1, "of v3");
+
+    node.restart();
+    node.collect("shop");
+
+    assert_eq!(node.texts(Query { release: Some(2), ..all("shop") }), ["of v2"]);
+}
