@@ -52,7 +52,8 @@ impl RawClient {
             return self.clone();
         }
 
-        let (inner, tenant) = (self.clone(), http::HeaderValue::from_bytes(tenant.as_bytes()).ok());
+        let inner = self.clone();
+        let tenant = http::HeaderValue::from_bytes(tenant.as_bytes()).ok();
         Self::new(move |mut request| {
             let Some(tenant) = tenant.clone() else {
                 return Box::pin(async { Err(Status::invalid_argument("invalid tenant name")) });

@@ -369,7 +369,8 @@ fn listed_devices(spec: &Spec, bundle: &Path) -> Vec<LinuxDevice> {
 
 /// Where a folder is bound below /dev, and which.
 fn bound_dir(mount: &Mount, bundle: &Path) -> Option<(PathBuf, PathBuf)> {
-    let (place, source) = (mount.destination(), bundle.join(mount.source().as_ref()?));
+    let place = mount.destination();
+    let source = bundle.join(mount.source().as_ref()?);
     (is_bind(mount) && place.starts_with("/dev") && source.is_dir()).then(|| (place.clone(), source))
 }
 
