@@ -44,12 +44,13 @@ create_workstation() {
 exec psql "$DATABASE_URL" -c 'create table if not exists orders as select 42 as id'
 SCRIPT
     cat >image/Dockerfile <<'DOCKERFILE'
-FROM postgres:18
+# Only the files of that image: an app that inherits its VOLUME is refused with several instances.
+FROM scratch
+COPY --from=postgres:18 / /
 COPY --chmod=755 migrate /app/bin/
 COPY busybox /opt/tool/
 WORKDIR /app
-RUN echo healthy >healthz; cat /proc/self/attr/current >build-profile
-ENTRYPOINT []
+RUN ln -s /usr/lib/postgresql/*/bin/psql /bin/; echo healthy >healthz; cat /proc/self/attr/current >build-profile
 STOPSIGNAL SIGKILL
 CMD exec /opt/tool/busybox httpd -f -p $PORT
 DOCKERFILE
