@@ -18,9 +18,6 @@ pub const LOG_SEPARATOR: &str = "; its last lines:\n";
 /// Begins the part of a stopped instance's event that says that its grace period ran out.
 pub const KILLED_AFTER_GRACE: &str = "killed, because it still ran";
 
-/// Begins a reply's explanation that a change was not rolled out to a stopped app.
-pub const APP_STOPPED: &str = "is stopped";
-
 /// A text for users, and its reasons. A text that is converted with `into` has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {

@@ -295,8 +295,8 @@ pub struct Member {
 pub enum Rolled {
     Started(Rollout),
     Refused(String),
-    AppIsStopped,
-    Unchanged,
+    /// The app is stopped, or needs no new release.
+    Skipped,
 }
 
 #[derive(Clone, Debug, Default)]

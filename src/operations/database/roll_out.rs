@@ -79,9 +79,8 @@ fn roll_out(attempt: &mut Attempt, key: &AppKey, urgency: Urgency) -> Result<boo
             Ok(false)
         }
         Rolled::Refused(reason) => Err(Error::Conflict(format!("app {key} {reason}"))),
-        // Its instances get the present URL when they start.
-        Rolled::AppIsStopped => Ok(true),
-        Rolled::Unchanged => Ok(app.deployment.is_none()),
+        // A stopped app's instances get the present URL when they start.
+        Rolled::Skipped => Ok(app.stopped || app.deployment.is_none()),
     }
 }
 

@@ -19,7 +19,6 @@ use nodectl_model::app::{App, AppSpec, Release};
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::edit::Draft;
-use nodectl_model::reason::APP_STOPPED;
 use nodectl_model::routes::exposure::Occasion;
 use nodectl_proto::v1::{self, rolled_app::What};
 use std::sync::Arc;
@@ -157,9 +156,9 @@ impl Api {
             }
             match self.propose_with_baselines(transaction.into_action(action.clone())).await {
                 Ok(_) if is_amendment => What::Skipped("has the new routes, which needed no rollout".into()),
-                Ok(Reply::Deployed { release, .. }) if is_stopped => What::Skipped(format!(
-                    "{APP_STOPPED}: it runs v{release} after `nodectl app start {key}`"
-                )),
+                Ok(Reply::Deployed { release, .. }) if is_stopped => {
+                    What::Skipped(format!("is stopped: it runs v{release} after `nodectl app start {key}`"))
+                }
                 Ok(Reply::Deployed { release, deployment, reused }) => {
                     let inside = state.app(key).map(|app| show::tcp_names(app, &spec)).unwrap_or_default();
                     What::Started(v1::RollStarted {

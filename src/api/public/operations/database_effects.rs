@@ -11,7 +11,6 @@ use nodectl_model::database::users::login::{self, TEMPORARY_USER_PREFIX};
 use nodectl_model::database::{APP_DATABASE, APP_USER, Database};
 use nodectl_model::ids::AppKey;
 use nodectl_model::operation::{Operation, Rollout};
-use nodectl_model::reason::APP_STOPPED;
 use nodectl_operations::Reply;
 use nodectl_operations::effect::{
     self, DatabaseEffect, DatabaseStatus, Login, Member, Rolled, Sql, TemporaryRoles,
@@ -85,8 +84,7 @@ pub(super) async fn roll(api: &Api, state: &ClusterState, key: AppKey, force: bo
             Rolled::Started(Rollout { app: key.app.clone(), release, deployment, reused, may_retry: false })
         }
         Some(What::Refused(reason)) => Rolled::Refused(reason),
-        Some(What::Skipped(reason)) if reason.starts_with(APP_STOPPED) => Rolled::AppIsStopped,
-        _ => Rolled::Unchanged,
+        _ => Rolled::Skipped,
     };
     Ok(Reply::Rolled(rolled))
 }

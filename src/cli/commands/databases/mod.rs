@@ -21,15 +21,12 @@ mod users;
 pub(crate) mod wait;
 
 use crate::client::{Channel, Client, request};
-use crate::commands::deployments::redeploy::{self, RollArguments};
 use crate::failure::{Failure, from_status};
-use crate::output::{Out, ReadArguments};
+use crate::output::ReadArguments;
 use crate::target::parse_app;
 use clap::Subcommand;
-use nodectl_model::reason::APP_STOPPED;
 use nodectl_proto::v1::databases_client::DatabasesClient;
-use nodectl_proto::v1::rolled_app::What;
-use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest, RolledApp};
+use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest};
 use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
@@ -182,22 +179,4 @@ async fn fetch(client: &Client, name: &str, stale: bool) -> anyhow::Result<Vec<D
 async fn fetch_one(client: &Client, name: &str, stale: bool) -> anyhow::Result<DatabaseStatus> {
     let found = fetch(client, name, stale).await?.pop();
     found.ok_or_else(|| Failure::new(format!("the node returned no status for database {name}")).into())
-}
-
-/// Follows the rollouts of apps whose earlier URL is about to stop working. Returns whether all succeeded.
-async fn follow_apps(out: &Out, client: &Client, apps: &[RolledApp]) -> anyhow::Result<bool> {
-    let roll = RollArguments { deploy: true, ..Default::default() };
-    let code = match out.is_json() {
-        true => redeploy::follow(out, client, apps, &roll).await?,
-        false => redeploy::show(out, client, apps, &roll, "nodectl deploy").await?,
-    };
-
-    let is_stopped =
-        |it: &&RolledApp| matches!(&it.what, Some(What::Skipped(reason)) if reason.starts_with(APP_STOPPED));
-    for RolledApp { app, .. } in apps.iter().filter(is_stopped) {
-        out.note(format!(
-            "warning: {app} cannot connect after `nodectl app start`, until it is deployed again"
-        ));
-    }
-    Ok(code == ExitCode::SUCCESS)
 }

@@ -1,8 +1,8 @@
 //! Follows an operation on a database, with the rollouts of its apps.
 
-use super::follow_apps;
 use crate::client::operation::Follower;
 use crate::client::{Channel, Client};
+use crate::commands::deployments::redeploy::{self, RollArguments};
 use crate::failure::from_status;
 use crate::output::Out;
 use nodectl_proto::v1::database_admin_client::DatabaseAdminClient;
@@ -25,10 +25,15 @@ pub(super) async fn follow_to_end(
     client: &Client,
     mut follower: Follower<'_>,
 ) -> anyhow::Result<()> {
+    let roll = RollArguments { deploy: true, ..Default::default() };
     let watch = async {
         while follower.update().await? {
             let apps: Vec<RolledApp> = follower.new_rollouts().into_iter().map(rolled_app).collect();
-            follow_apps(out, client, &apps).await?;
+            // A failed rollout also fails the operation, so the exit codes are not needed.
+            let _ = match out.is_json() {
+                true => redeploy::follow(out, client, &apps, &roll).await?,
+                false => redeploy::show(out, client, &apps, &roll, "nodectl deploy").await?,
+            };
         }
         anyhow::Ok(())
     };

@@ -55,11 +55,11 @@ impl Operations {
 
     fn roll(&mut self, cluster: &mut dyn Cluster, by: &Proposer, key: &AppKey, supersedes: bool) -> Rolled {
         let state = cluster.state();
-        let Some(app) = state.app(key).filter(|app| !app.stopped) else { return Rolled::AppIsStopped };
+        let Some(app) = state.app(key).filter(|app| !app.stopped) else { return Rolled::Skipped };
         let mut action = apps::redeploy(state, key).expect("an app has a release");
         if let Action::Deploy { hash, force, .. } = &mut action {
             if state.base_release(app).is_some_and(|base| base.hash == *hash) {
-                return Rolled::Unchanged;
+                return Rolled::Skipped;
             }
             *force = supersedes;
         }

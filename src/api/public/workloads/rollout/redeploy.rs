@@ -14,7 +14,6 @@ use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::Instance;
-use nodectl_model::reason::APP_STOPPED;
 use nodectl_proto::v1;
 use nodectl_proto::v1::rolled_app::What;
 use std::sync::Arc;
@@ -144,7 +143,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         return Err(What::Skipped(format!("is unchanged: v{} is not affected", current.number)));
     }
     if app.stopped {
-        return Err(skipped(&format!("{APP_STOPPED}: the change applies to its next deploy")));
+        return Err(skipped("is stopped: the change applies to its next deploy"));
     }
     if app.deployment.is_some() && !force {
         let reason =
