@@ -16,6 +16,8 @@ pub enum LoadError {
     Unreadable(#[from] io::Error),
     #[error(transparent)]
     NoBreakSpace(#[from] super::yaml::NoBreakSpace),
+    #[error(transparent)]
+    Yaml(#[from] super::yaml::ParseError),
     #[error("extends, include and env_file read more than {0} files")]
     TooManyFiles(usize),
     #[error("a project has at most {0} services")]

@@ -56,7 +56,7 @@ impl Document {
     pub fn yaml(file: &str, text: &str) -> Result<Self, Error> {
         let parse = |text: &str| Reader::default().parse(text, &mut |text| Ok(text.to_owned()));
         check_values(text, |text| parse(text).ok())?;
-        let mut documents = parse(text).map_err(Error::Yaml)?;
+        let mut documents = parse(text)?;
         documents.retain(|document| !document.is_null());
         if documents.len() > 1 {
             return Err(Error::Yaml("it has several YAML documents; join them".into()));

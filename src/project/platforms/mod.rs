@@ -22,6 +22,7 @@ pub use deployment::{App, Database, Deployment};
 pub use document::Key;
 
 use crate::compose::syntax::yaml;
+use crate::compose::syntax::yaml::ParseError;
 use crate::listing::{Listing, split};
 use crate::procfile;
 use serde_json::Value;
@@ -70,6 +71,15 @@ struct Input<'a> {
     directory_name: &'a str,
 }
 
+impl From<ParseError> for Error {
+    fn from(error: ParseError) -> Self {
+        match error {
+            ParseError::Syntax { line, problem } => Self::Syntax { line, problem },
+            ParseError::TooLarge(limit) => Self::Yaml(limit),
+        }
+    }
+}
+
 impl Error {
     pub(crate) fn of_toml(text: &str, error: &toml::de::Error) -> Self {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
@@ -84,9 +94,6 @@ impl Error {
         match self {
             Self::Syntax { line, .. } => *line,
             Self::Json(error) => error.line().max(1),
-            Self::Yaml(text) => {
-                text.strip_prefix("line ").and_then(|it| it.split(':').next()?.parse().ok()).unwrap_or(1)
-            }
             _ => 1,
         }
     }

@@ -57,7 +57,7 @@ fn parse(path: &str, text: &str) -> Result<Value, Error> {
     // Kamal's file is a template of Ruby's.
     let text = Regex::new(r"(?s)<%.*?%>").expect("a constant pattern").replace_all(text, "");
     let documents = yaml::Reader::default().parse(&text, &mut |text: &str| Ok(text.to_owned()));
-    Ok(documents.map_err(Error::Yaml)?.into_iter().next().unwrap_or_default())
+    Ok(documents?.into_iter().next().unwrap_or_default())
 }
 
 fn volumes(document: &Value) -> Vec<Volume> {

@@ -25,18 +25,27 @@ pub struct Reader {
     pub merges_lists: bool,
 }
 
+/// The reason that a text cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    #[error("line {line}: {problem}")]
+    Syntax { line: usize, problem: String },
+    #[error("{0}")]
+    TooLarge(String),
+}
+
 impl Reader {
     /// Reads every document. `expand` is applied to each scalar value.
-    pub fn parse(&mut self, text: &str, expand: Expand<'_>) -> Result<Vec<Value>, String> {
+    pub fn parse(&mut self, text: &str, expand: Expand<'_>) -> Result<Vec<Value>, ParseError> {
         let mut text = text.to_owned();
         while let Some(corrected) = super::indentation::correct(&text) {
-            self.count(16 * corrected.len())?;
+            self.count(16 * corrected.len()).map_err(ParseError::TooLarge)?;
             text = corrected;
         }
 
         let parser = Parser::new_from_str(&text);
         let mut loader = Loader { reader: self, parser, expand, anchors: BTreeMap::new(), line: 1 };
-        loader.documents().map_err(|problem| format!("line {}: {problem}", loader.line))
+        loader.documents().map_err(|problem| ParseError::Syntax { line: loader.line, problem })
     }
 
     /// Clones a value, within the limit for the project.

@@ -396,9 +396,9 @@ fn find_password_files(source: &mut Source, root: &Path, contents: &BTreeMap<Pat
 fn parse_raw(text: &str) -> Result<Value, String> {
     let mut reader = yaml::Reader::default();
     reader.merges_lists = true;
-    let parsed = yaml::check_spaces(text)
-        .map_err(|error| error.to_string())
-        .and_then(|()| reader.parse(text, &mut |text: &str| Ok(text.to_owned())));
+    let parsed = yaml::check_spaces(text).map_err(|error| error.to_string()).and_then(|()| {
+        reader.parse(text, &mut |text: &str| Ok(text.to_owned())).map_err(|error| error.to_string())
+    });
     let mut document = serde_json::json!({});
     for part in
         parsed.map_err(|problem| format!("{COMPOSE_FILE}: {problem}"))?.into_iter().filter(|it| !it.is_null())
