@@ -18,6 +18,8 @@ pub(super) enum Challenge {
 
 impl Challenge {
     /// The supported challenge in a comma-separated list; Bearer if both are offered.
+    ///
+    /// It also accepts a URL without quotes, which the RFC's grammar does not.
     pub fn parse(header: &str) -> Option<Self> {
         let mut schemes: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
         let mut scheme = String::new();

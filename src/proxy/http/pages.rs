@@ -3,6 +3,7 @@
 use super::body::{Active, Reply};
 use crate::routing::forward_auth::Verdict;
 use bytes::Bytes;
+use html_escape::encode_quoted_attribute as escape;
 use http::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, LOCATION, RETRY_AFTER, SET_COOKIE,
     WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
@@ -136,7 +137,7 @@ impl Problem {
             Problem::Denied(reason) => format!("Denied by the network policy: {}.", escape(reason)),
             Problem::BodyTooLarge => "The request body is too large.".into(),
             Problem::RateLimited(_) => "Too many requests. Try again later.".into(),
-            Problem::Maintenance(Maintenance::Message(text) | Maintenance::Html(text)) => escape(text),
+            Problem::Maintenance(Maintenance::Message(text) | Maintenance::Html(text)) => escape(text).into(),
         }
     }
 
@@ -226,22 +227,6 @@ pub fn omit_body(response: &mut Response<Reply>) {
     }
 }
 
-fn escape(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '&' => escaped.push_str("&amp;"),
-            '"' => escaped.push_str("&quot;"),
-            '\'' => escaped.push_str("&#39;"),
-            c => escaped.push(c),
-        }
-    }
-
-    escaped
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -249,6 +234,6 @@ mod tests {
     #[test]
     fn host_is_html_escaped_in_error_page() {
         let text = Problem::NoRule { host: "<script>&\"'".into() }.text();
-        assert!(text.contains("&lt;script&gt;&amp;&quot;&#39;"), "{text}");
+        assert!(text.contains("&lt;script&gt;&amp;&quot;&#x27;"), "{text}");
     }
 }

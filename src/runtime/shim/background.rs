@@ -20,7 +20,7 @@ const PREFIXES: [&str; 22] = [
     "setsid", "then", "else", "do", "bundle", "poetry", "uv", "run", "gosu", "su-exec",
 ];
 /// A flag in /proc/PID/stat: the process has forked, and has not run another program since.
-const PF_FORKNOEXEC: u64 = 0x40;
+const PF_FORKNOEXEC: u32 = 0x40;
 
 /// The programs that the start command of the container with this `first` process runs in the background.
 pub(super) fn programs(order: &ContainerConfig, first: i32) -> BTreeSet<String> {
@@ -46,9 +46,7 @@ pub(super) fn programs(order: &ContainerConfig, first: i32) -> BTreeSet<String> 
 
 /// Whether the process runs a program of its own, and is not a copy of its parent.
 pub(super) fn has_executed(pid: i32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let flags = stat.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(6)?.parse::<u64>().ok());
-    flags.is_some_and(|flags| flags & PF_FORKNOEXEC == 0)
+    nodectl_base::process::stat(pid).is_some_and(|stat| stat.flags & PF_FORKNOEXEC == 0)
 }
 
 /// Whether the process accepts TCP connections.

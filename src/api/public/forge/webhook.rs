@@ -12,7 +12,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
-use sha2::{Digest, Sha256};
+use ring::hmac;
 use std::time::Duration;
 use tonic::body::Body;
 
@@ -78,14 +78,10 @@ fn receiver(state: &ClusterState, named: AppKey) -> AppKey {
     renamed.unwrap_or_else(|| named.clone())
 }
 
-/// HMAC-SHA256 (RFC 2104) in hex, for a secret of at most 64 bytes. Anyone can send a body, so it is not kept.
+/// The body's HMAC-SHA256 in hex. Anyone can send a body, so it is not kept.
 async fn sign(secret: &str, body: Body) -> Result<String, StatusCode> {
-    let padded = |pad: u8| {
-        let key = secret.bytes().chain(std::iter::repeat(0)).take(64);
-        Sha256::new_with_prefix(key.map(|byte| byte ^ pad).collect::<Vec<u8>>())
-    };
-
-    let (mut inner, mut length) = (padded(0x36), 0);
+    let mut signer = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()));
+    let mut length = 0;
     let mut chunks = body.into_data_stream();
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|_| StatusCode::BAD_REQUEST)?;
@@ -93,10 +89,10 @@ async fn sign(secret: &str, body: Body) -> Result<String, StatusCode> {
         if length > BODY_BYTES_MAX {
             return Err(StatusCode::PAYLOAD_TOO_LARGE);
         }
-        inner.update(&chunk);
+        signer.update(&chunk);
     }
 
-    Ok(hex::encode(padded(0x5c).chain_update(inner.finalize()).finalize()))
+    Ok(hex::encode(signer.sign()))
 }
 
 /// GitHub and Gitea sign the body, and GitLab sends the secret itself.

@@ -219,6 +219,7 @@ impl Display for Key<'_> {
     }
 }
 
+/// Unlike the `toml` crate, this also escapes the controls above 0x7f, which a terminal that shows an export would obey.
 fn write_quoted(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
     f.write_char('"')?;
     for character in text.chars() {
