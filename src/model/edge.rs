@@ -14,7 +14,7 @@ use zeroize::{Zeroize, Zeroizing};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EdgeConfig {
-    /// Those that do not travel as a `CertificateSet`: a local CA's, and all for a peer of version 0.2.
+    /// Those that do not travel as a `CertificateSet`: a local CA's.
     pub certificates: Vec<EdgeCertificate>,
     pub challenges: Vec<Challenge>,
     /// See [`probe_prefix`].

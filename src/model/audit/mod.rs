@@ -257,7 +257,7 @@ impl AuditLog {
         }
     }
 
-    /// Adds or amends an entry exactly as version 0.2 does, whose servers may share the Raft log.
+    /// Adds or amends an entry as at feature level 2, so that stored logs replay to the same state.
     fn put(&mut self, entry: &AuditEntry, is_in_tenant_log: bool) {
         if let Some((holder, _)) = self.earlier_version(entry) {
             // A batch that is proposed again must not undo an amendment.

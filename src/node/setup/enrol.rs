@@ -319,12 +319,6 @@ pub async fn join(
 
     let (joined, pinned) = joining::request(address, token, message).await?;
     drop(listeners);
-    if nodectl_base::trial::is_enabled() && !joined.is_trial {
-        bail!(
-            "this cluster's version has no trial mode: remove this node with `nodectl node rm {}`",
-            joined.name
-        );
-    }
     for warning in &joined.warnings {
         eprintln!("warning: {warning}");
     }
