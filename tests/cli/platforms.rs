@@ -1,4 +1,4 @@
-//! `project convert` with the files of Heroku, Fly and Render.
+//! `project convert` with the files of Heroku, Fly, Render and Compose.
 
 use crate::golden::{Run, nodectl};
 use std::path::Path;
@@ -60,4 +60,16 @@ fn a_refused_key_names_its_line_and_nothing_is_written() {
         );
     }
     assert!(!directory.path().join("nodectl.toml").exists());
+}
+
+#[test]
+fn a_build_argument_that_may_be_a_password_is_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let compose = "services: { shop: { build: { context: ., args: { MODE: fast, NPM_TOKEN: abc123456 } } } }";
+    std::fs::write(directory.path().join("compose.yaml"), compose).unwrap();
+    std::fs::write(directory.path().join("Dockerfile"), "FROM scratch").unwrap();
+
+    let converted = run(directory.path(), &["project", "convert"]);
+    let report = "services.shop.build.args: the manifest has the value of NPM_TOKEN";
+    assert!(converted.stdout.contains(report), "{}{}", converted.stdout, converted.stderr);
 }

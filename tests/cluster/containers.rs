@@ -4,6 +4,7 @@ use crate::harness::{Node, on_own_network, text, wait_for};
 use crate::image;
 use serde_json::{Value, json};
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
 const SERVE: &str = "httpd -f -p 8080 -h /www";
 
@@ -230,5 +231,43 @@ fn imported_compose_services_find_each_other_by_name() {
             "hello from busybox\n".repeat(2)
         );
         assert_contains(&run(&node, &import).unwrap_err(), "--force");
+    });
+}
+
+#[test]
+fn converted_manifests_have_no_password_and_the_printed_commands_deliver_it() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "shop:1", json!({}));
+        write(&node, ".env", "DB_PASSWORD=hunter2hunter2\n");
+        let compose = "services:
+          shop:
+            image: shop:1
+            ports: ['80:8080']
+            command: [httpd, -f, -p, '8080', -h, /www, -r, '${DB_PASSWORD}']
+            environment: { MODE: plain, DSN: 'postgres://app:${DB_PASSWORD}@db/app' }";
+
+        let output = node.ok(&["project", "convert", &write(&node, "compose.yaml", compose)]);
+        let manifest = fs::read_to_string(node.data.with_file_name("shop.nodectl.toml")).unwrap();
+        assert_contains(&manifest, "MODE = \"plain\"");
+        assert!(!manifest.contains("hunter2") && !output.contains("hunter2"), "{manifest}{output}");
+
+        for line in output.lines().filter_map(|line| line.strip_prefix("  ")) {
+            let words: Vec<&str> = line.split(' ').collect();
+            match words[..] {
+                ["rm", "-r", directory] => {
+                    assert_eq!(fs::metadata(directory).unwrap().permissions().mode() & 0o777, 0o700);
+                    fs::remove_dir_all(directory).unwrap();
+                }
+                ["nodectl", ref args @ .., "<", file] => {
+                    let stored = node.command(args).stdin(fs::File::open(file).unwrap()).output().unwrap();
+                    assert!(stored.status.success(), "{stored:?}");
+                }
+                _ => drop(node.ok(&words[1..])),
+            }
+        }
+
+        assert_eq!(shell(&node, "echo $DSN"), "postgres://app:hunter2hunter2@db/app\n");
+        assert_contains(&shell(&node, "cat /proc/[0-9]*/cmdline"), "-r\0hunter2hunter2\0");
     });
 }

@@ -5,8 +5,9 @@ use super::canonical::is_remote;
 use super::merge::merge;
 use super::values::{bytes, cpu_milli, duration, milliseconds, number, size, words};
 use super::yaml::{entries, entries_mut, is_true, items, strings, take, text};
-use super::{App, Context, KeyReport, keys, relative};
+use super::{App, Context, KeyReport, Target, keys, relative};
 use crate::source::normalize;
+use nodectl_model::app::secret::passwords::password_in;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -189,7 +190,17 @@ impl Service<'_> {
             "build.dockerfile" | "build.target" if value == "" => {}
             "build.dockerfile" => build["dockerfile"] = text(value)?.into(),
             "build.target" => build["target"] = text(value)?.into(),
-            "build.args" => build["args"] = assignments(value)?,
+            "build.args" => {
+                build["args"] = assignments(value)?;
+                // It stays, because a name such as `PUBLIC_MAPS_KEY` also looks like that of a password.
+                let password = entries(&build["args"]).find(|(name, value)| {
+                    value.as_str().is_some_and(|text| password_in(name, text).is_some())
+                });
+                if let (Some((name, _)), Target::Import) = (password, self.context.target) {
+                    let advice = "if it is a password, use `secrets` in [build] before you commit the file";
+                    return Ok(Changed(format!("the manifest has the value of {name}; {advice}")));
+                }
+            }
             "build.dockerfile_inline" => {
                 let context = Path::new(text(&self.source["build"]["context"])?);
                 build["dockerfile"] = relative(context, &self.app.dockerfile_path()).into();

@@ -7,10 +7,11 @@ use crate::output::{Out, OutputArguments};
 use crate::target::parse_app;
 use anyhow::Context;
 use clap::{Args, ValueHint};
-use nodectl_project::compose::{KeyReport, Target};
+use nodectl_project::compose::{KeyReport, Project, Target};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 #[derive(Args, Debug)]
@@ -38,12 +39,20 @@ struct Import {
     project: String,
     /// Dependencies first.
     manifests: Vec<Manifest>,
+    /// The secrets that the manifests name in place of passwords.
+    secrets: Vec<SecretFile>,
     keys: Vec<KeyReport>,
 }
 
 #[derive(Serialize)]
 struct Manifest {
     app: String,
+    path: PathBuf,
+}
+
+#[derive(Serialize)]
+struct SecretFile {
+    name: String,
     path: PathBuf,
 }
 
@@ -65,7 +74,8 @@ pub fn run(args: ConvertArguments) -> anyhow::Result<()> {
             .into());
     }
 
-    let source = args.compose.options(given, PathBuf::new()).load()?;
+    let mut source = args.compose.options(given, PathBuf::new()).load()?;
+    source.encrypt_passwords();
     let project = source.translate(Target::Import)?;
 
     let as_named = source.files[0].parent().unwrap_or(Path::new(""));
@@ -83,14 +93,44 @@ pub fn run(args: ConvertArguments) -> anyhow::Result<()> {
             .hint("nothing was written; --force overwrites it")
             .into());
     }
+
+    let secrets = save_secrets(&project)?;
     for (path, text) in &files {
-        // Private, since the environment often includes passwords.
-        let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-        file.and_then(|mut file| file.write_all(text.as_bytes()))
-            .with_context(|| format!("could not write {}", path.display()))?;
+        write_private(path, text.as_bytes())?;
     }
 
-    show(&Out::new(args.output), &Import { project: project.name, manifests, keys: project.keys })
+    show(&Out::new(args.output), &Import { project: project.name, manifests, secrets, keys: project.keys })
+}
+
+/// Writes each password to a file outside the project, where neither a commit nor a build includes it.
+fn save_secrets(project: &Project) -> anyhow::Result<Vec<SecretFile>> {
+    let secrets = project.apps.iter().flat_map(|app| &app.secrets);
+    let values: BTreeMap<&String, &[u8]> = secrets.map(|secret| (&secret.name, &secret.value[..])).collect();
+    if values.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let directory = tempfile::Builder::new()
+        .prefix("nodectl-secrets-")
+        .permissions(std::fs::Permissions::from_mode(0o700))
+        .tempdir()
+        .context("could not create a directory for the passwords; set TMPDIR to a writable one")?
+        .keep();
+
+    let mut files = Vec::new();
+    for (name, value) in values {
+        let path = directory.join(name);
+        write_private(&path, value)?;
+        files.push(SecretFile { name: name.clone(), path });
+    }
+    Ok(files)
+}
+
+/// Manifests are private too, since a password may have a name that is not recognized.
+fn write_private(path: &Path, content: &[u8]) -> anyhow::Result<()> {
+    let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+    file.and_then(|mut file| file.write_all(content))
+        .with_context(|| format!("could not write {}", path.display()))
 }
 
 fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
@@ -102,10 +142,22 @@ fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
         out.line(report::line(out, key))?;
     }
 
-    out.line("\nCheck the manifests for passwords before you commit them. Deploy in this order:")?;
+    if let Some(directory) = import.secrets.first().and_then(|secret| secret.path.parent()) {
+        out.line("\nThe manifests have secrets in place of passwords. Store those first:")?;
+        for SecretFile { name, path } in &import.secrets {
+            out.line(format!("  nodectl secret set {name} --exact < {}", quoted(path)?))?;
+        }
+        out.line(format!("  rm -r {}", quoted(directory)?))?;
+    }
+
+    out.line("\nDeploy in this order:")?;
     for manifest in &import.manifests {
-        out.line(format!("  nodectl deploy -f {}", shlex::try_quote(&manifest.path.to_string_lossy())?))?;
+        out.line(format!("  nodectl deploy -f {}", quoted(&manifest.path)?))?;
     }
 
     Ok(())
+}
+
+fn quoted(path: &Path) -> anyhow::Result<String> {
+    Ok(shlex::try_quote(&path.to_string_lossy())?.into_owned())
 }
