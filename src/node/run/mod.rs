@@ -76,7 +76,9 @@ where
     // Each instance takes three files, and a shell's soft limit is 1,024.
     nodectl_runtime::host::raise_file_limit();
     nodectl_runtime::cgroup::protection::lock_own_code();
-    let mut stop = StopSignal::listen()?;
+    // A standalone node's service runs `dev` too, with `--leave-running`.
+    let is_dev = matches!(options.part, Part::Alone { .. }) && !options.leave_running;
+    let mut stop = StopSignal::listen(is_dev)?;
     let opened = tokio::select! {
         biased;
         opened = start::open(&options) => opened?,

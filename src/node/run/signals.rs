@@ -19,13 +19,14 @@ const INTERRUPTED: i32 = 130;
 const QUIET: Duration = Duration::from_secs(1);
 
 impl StopSignal {
-    pub(super) fn listen() -> anyhow::Result<Self> {
+    /// With `is_dev`, a closed terminal counts as Ctrl-C.
+    pub(super) fn listen(is_dev: bool) -> anyhow::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
 
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
-        // A trial has no containers that should outlive its terminal.
-        let ends_with_terminal = nodectl_base::trial::is_enabled() && !ignores_hangup()?;
+        // Only the containers of a real cluster should outlive a terminal.
+        let ends_with_terminal = (is_dev || nodectl_base::trial::is_enabled()) && !ignores_hangup()?;
         let mut hangup = ends_with_terminal.then(|| signal(SignalKind::hangup())).transpose()?;
         let (came, first) = watch::channel(None);
         background::spawn(async move {

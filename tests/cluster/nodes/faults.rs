@@ -106,6 +106,20 @@ fn node_sigkill_fails_no_request_and_containers_are_adopted() {
     });
 }
 
+#[test]
+fn closing_the_terminal_of_dev_stops_its_containers_and_its_proxy() {
+    on_own_network(|| {
+        // SAFETY: it installs no handler. Under `nohup`, the node would inherit the ignored signal.
+        unsafe { libc::signal(libc::SIGHUP, libc::SIG_DFL) };
+        let mut node = shop(1);
+        assert_eq!(container_pids(&node).len(), 1);
+
+        assert!(node.end(libc::SIGHUP).success());
+        assert_eq!(container_pids(&node), Vec::<i32>::new());
+        assert!(std::net::TcpStream::connect("127.0.0.1:8080").is_err(), "{:?}", node.processes());
+    });
+}
+
 /// Restarts the node as systemd does with the unit that `service install` writes.
 #[test]
 fn service_restart_keeps_containers_and_fails_no_request() {
