@@ -198,17 +198,25 @@ fn parse_period(text: &str) -> Result<u64, String> {
     Ok(period.as_secs() * 1000)
 }
 
-/// Joins the fields, with a step of weekdays such as `5/2` running to day 7. croner stops it at Saturday, which would
-/// take Sunday out of stored schedules.
-fn with_steps_to_sunday(fields: &[&str]) -> String {
+/// Joins the fields, with the weekdays spelled so that stored schedules keep their meaning in croner.
+fn with_plain_weekdays(fields: &[&str]) -> String {
     let Some((weekdays, others)) = fields.split_last() else { return String::new() };
-    let entries = weekdays.split(',').map(|entry| match entry.split_once('/') {
+    let entries: Vec<String> = weekdays.split(',').map(plain_weekday).collect();
+    format!("{} {}", others.join(" "), entries.join(","))
+}
+
+fn plain_weekday(entry: &str) -> String {
+    match entry.split_once('/') {
+        // croner stops a step such as `5/2` at Saturday, which leaves out Sunday as day 7.
         Some((first, step)) if !first.is_empty() && first.chars().all(char::is_alphanumeric) => {
             format!("{first}-7/{step}")
         }
+        // croner refuses `5#2L` and `5LL`, which mean the last Friday. Their jobs and backups would stop.
+        None if entry.ends_with(['L', 'l']) => {
+            format!("{}L", entry.split(['#', 'L', 'l']).next().unwrap_or_default())
+        }
         _ => entry.to_owned(),
-    });
-    format!("{} {}", others.join(" "), entries.collect::<Vec<_>>().join(","))
+    }
 }
 
 fn parse_cron(expression: &str) -> Result<Cron, String> {
@@ -233,7 +241,7 @@ fn parse_cron(expression: &str) -> Result<Cron, String> {
         ));
     }
 
-    parser.parse(&with_steps_to_sunday(&fields)).map_err(|error| {
+    parser.parse(&with_plain_weekdays(&fields)).map_err(|error| {
         let is_invalid = |index: &usize| {
             let mut alone = vec!["*"; fields.len()];
             alone[*index] = fields[*index];
@@ -370,6 +378,15 @@ mod tests {
             let schedule = Schedule::new(expression, TimeZone::UTC).unwrap();
             let saturday = schedule.parse_time("2026-01-03 12:00", false).unwrap();
             assert_eq!(format_time(schedule.after(saturday).unwrap(), "UTC"), "2026-01-04T00:00:00Z");
+        }
+    }
+
+    #[test]
+    fn weekday_that_ends_in_l_is_the_last_of_its_month() {
+        for weekday in ["5L", "5#L", "5#2L", "5LL", "fri#2l"] {
+            let schedule = Schedule::new(&format!("0 0 * * {weekday}"), TimeZone::UTC).unwrap();
+            let new_year = schedule.parse_time("2026-01-01", false).unwrap();
+            assert_eq!(format_time(schedule.after(new_year).unwrap(), "UTC"), "2026-01-30T00:00:00Z");
         }
     }
 
