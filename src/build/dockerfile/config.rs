@@ -5,7 +5,7 @@
 use super::expand::Scope;
 use super::parse::{CommandLine, Setting, Step};
 use crate::executor::{Failure, Result, fail};
-use nodectl_model::syntax::quantity::read_duration;
+use nodectl_model::syntax::quantity::read_foreign_duration;
 use nodectl_runtime::{exit, launch};
 use serde_json::{Value, json};
 
@@ -148,7 +148,7 @@ fn healthcheck(command: Option<&CommandLine>, step: &Step) -> Result<Value> {
         let value = value.trim_matches(['"', '\'']);
         let nanoseconds = || match value {
             "0" => Some(0),
-            _ => u64::try_from(read_duration(value)?.as_nanos()).ok(),
+            _ => u64::try_from(read_foreign_duration(value)?.as_nanos()).ok(),
         };
         let (field, number) = match flag.as_str() {
             "retries" => ("Retries", value.parse().ok()),

@@ -88,12 +88,19 @@ pub fn read_duration(text: &str) -> Option<Duration> {
     any_duration(text).ok()
 }
 
-/// jiff has Go's forms, but gives a day no length, and takes only one fraction and only descending units.
+/// As [`read_duration`], for the files of Docker and Fly. These have no times of day, so `00:01:30` is a duration too.
+pub fn read_foreign_duration(text: &str) -> Option<Duration> {
+    read_duration(text).or_else(|| read_with_jiff(text))
+}
+
 fn any_duration(text: &str) -> Result<Duration, Fault> {
-    sum_of_parts(text).or_else(|fault| {
-        let signed = text.parse::<jiff::SignedDuration>().map_err(|_| fault)?;
-        Duration::try_from(signed).map_err(|_| fault)
-    })
+    // jiff would read the time of day `14:30:05` as fourteen and a half hours.
+    sum_of_parts(text).or_else(|fault| read_with_jiff(text).filter(|_| !text.contains(':')).ok_or(fault))
+}
+
+/// jiff has Go's forms, but gives a day no length, and takes only one fraction and only descending units.
+fn read_with_jiff(text: &str) -> Option<Duration> {
+    text.parse::<jiff::SignedDuration>().ok()?.try_into().ok()
 }
 
 fn sum_of_parts(text: &str) -> Result<Duration, Fault> {
@@ -201,6 +208,14 @@ fn is_numeric(c: char) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_of_day_is_a_duration_only_in_foreign_files() {
+        assert_eq!(read_duration("02:00:00"), None);
+        assert!(crate::app::backup::parse_schedule("02:00:00").is_err());
+        assert_eq!(read_foreign_duration("00:01:30"), Some(Duration::from_secs(90)));
+        assert_eq!(read_foreign_duration("1d"), Some(Duration::from_secs(86_400)));
+    }
 
     #[test]
     fn cpu_is_parsed_with_millicore_precision() {

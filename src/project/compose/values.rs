@@ -1,7 +1,7 @@
 //! Compose's commands, numbers, sizes and durations, in the manifest's forms.
 
 use super::yaml::{items, text};
-use nodectl_model::syntax::quantity::read_duration;
+use nodectl_model::syntax::quantity::read_foreign_duration;
 use serde_json::Value;
 
 /// Splits a command as Compose does, which never runs a shell. Also returns the operator, such as `&`,
@@ -78,7 +78,7 @@ pub fn size(bytes: u64) -> String {
 pub fn milliseconds(value: &Value) -> Result<u64, String> {
     let parsed = match text(value)? {
         "0" => Some(0),
-        other => read_duration(other).and_then(|span| span.as_millis().try_into().ok()),
+        other => read_foreign_duration(other).and_then(|span| span.as_millis().try_into().ok()),
     };
     parsed.ok_or_else(|| format!("{value} is not a duration such as 1m30s"))
 }

@@ -321,7 +321,7 @@ fn duration_ms(node: &Node<'_>, unit_ms: u64) -> Option<u64> {
     if let Ok(number) = text.parse::<u32>() {
         return Some(u64::from(number) * unit_ms);
     }
-    let duration = nodectl_model::syntax::quantity::read_duration(&text);
+    let duration = nodectl_model::syntax::quantity::read_foreign_duration(&text);
     let milliseconds = duration.and_then(|it| u64::try_from(it.as_millis()).ok());
     milliseconds.or_else(|| node.refused("must be a duration, such as \"30s\""))
 }
