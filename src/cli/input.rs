@@ -2,7 +2,7 @@
 //!
 //! A regular file's size is checked first. Pipes and devices have none, so reading stops at the limit.
 
-use nodectl_model::manifest::TEXT_BYTES_MAX;
+use nodectl_model::manifest::{ManifestError, TEXT_BYTES_MAX};
 use nodectl_model::syntax::text;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -18,6 +18,15 @@ pub fn read_manifest(path: &Path) -> io::Result<String> {
     text::check_values(&manifest, |text| Some(text.parse::<toml::Table>().map_err(|_| text.to_owned())))
         .map_err(invalid_data)?;
     Ok(manifest)
+}
+
+/// An error of [`read_manifest`], with the line of a value that is not text.
+pub fn manifest_error(path: &Path, error: &io::Error) -> ManifestError {
+    let (line, message) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(text::InvalidBytes { line }) => (*line, format!("it {}", text::InvalidBytes::PROBLEM)),
+        None => (1, format!("could not read the file: {error}")),
+    };
+    ManifestError { file: path.display().to_string(), line, key: String::new(), message }
 }
 
 /// Reads a file, or standard input for `-`.

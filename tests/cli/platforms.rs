@@ -73,3 +73,20 @@ fn a_build_argument_that_may_be_a_password_is_named() {
     let report = "services.shop.build.args: the manifest has the value of NPM_TOKEN";
     assert!(converted.stdout.contains(report), "{}{}", converted.stdout, converted.stderr);
 }
+
+#[test]
+fn a_value_in_another_encoding_is_reported_at_its_line() {
+    let files: [(&str, &[u8]); 4] = [
+        ("fly.toml", b"app = 'shop'\n[env]\nNAME = 'caf\xe9'"),
+        ("app.json", b"{\n\"env\":\n{\"NAME\": \"caf\xe9\"}}"),
+        ("nodectl.toml", b"app = 'shop'\n[env]\nNAME = 'caf\xe9'"),
+        ("nodectl-cluster.toml", b"# caf\xe9\n[ingress]\ndomain = 'caf\xe9'"),
+    ];
+    for (name, content) in files {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join(name), content).unwrap();
+        let refused = run(directory.path(), &["app", "validate", name]);
+        assert_eq!(refused.code, Some(1));
+        assert!(refused.stderr.contains(&format!("{name}:3: ")), "{}", refused.stderr);
+    }
+}

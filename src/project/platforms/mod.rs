@@ -89,10 +89,11 @@ impl Error {
         }
     }
 
-    /// The line of a syntax error, or else 1.
+    /// The line of a syntax or encoding error, or else 1.
     pub fn line(&self) -> usize {
         match self {
             Self::Syntax { line, .. } => *line,
+            Self::InvalidBytes(error) => error.line,
             Self::Json(error) => error.line().max(1),
             _ => 1,
         }

@@ -1,5 +1,6 @@
 //! Reads a set of manifests and orders it by `depends_on`.
 
+use crate::input;
 use nodectl_model::manifest::{self, Environments, Manifest, ManifestError};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,13 +19,7 @@ pub(crate) struct ManifestFile {
 
 impl ManifestFile {
     pub fn read(path: &Path) -> Result<Self, Vec<ManifestError>> {
-        let text = crate::input::read_manifest(path).map_err(|error| {
-            let message = match error.kind() {
-                std::io::ErrorKind::InvalidData => error.to_string(),
-                _ => format!("could not read the file: {error}"),
-            };
-            vec![file_error(path, "", message)]
-        })?;
+        let text = input::read_manifest(path).map_err(|error| vec![input::manifest_error(path, &error)])?;
         Self::parse(path, &text)
     }
 

@@ -2,6 +2,7 @@
 
 use super::description::{Backups, Database, Description, EAB_KEY_VARIABLE, Ingress, Receiver, Variables};
 use super::values::Period;
+use crate::input;
 use nodectl_model::app::alert::parse_team;
 use nodectl_model::app::backup::{parse_retention, parse_schedule};
 use nodectl_model::app::config::check_variable;
@@ -39,9 +40,7 @@ pub struct ClusterFile {
 impl ClusterFile {
     pub fn read(path: &Path) -> Result<Self, Vec<ManifestError>> {
         let mut file = Self { path: path.to_owned(), ..Self::default() };
-        let text = crate::input::read_manifest(path);
-        file.text =
-            text.map_err(|error| vec![file.error_at(0, format!("could not read the file: {error}"))])?;
+        file.text = input::read_manifest(path).map_err(|error| vec![input::manifest_error(path, &error)])?;
 
         for environment in std::iter::once(None).chain(file.tables()?.environment.into_keys().map(Some)) {
             file.environment = environment;
