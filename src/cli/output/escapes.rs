@@ -2,7 +2,7 @@
 //!
 //! Anyone who can make an app log a string could otherwise erase or forge lines, set the window's title or
 //! write to the clipboard. Colours may stay. Other control sequences are dropped, and control characters are
-//! shown as escapes such as `\x07`, so that they hide no text.
+//! shown as escapes such as `\x07`, so that they hide no text. A terminal's parser would drop the text inside them.
 
 use std::fmt::Write;
 use std::io::IsTerminal;

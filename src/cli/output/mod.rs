@@ -302,8 +302,8 @@ impl Table {
                 text.push_str(&" ".repeat(padding));
             }
 
-            let lines = wrap(&row[last].text, width.map(|width| width.saturating_sub(indent)));
-            for (number, line) in lines.iter().enumerate() {
+            let lines = fold(&row[last].text, width.map(|width| width.saturating_sub(indent)), 0);
+            for (number, line) in lines.split('\n').enumerate() {
                 if number > 0 {
                     text.push_str(&" ".repeat(indent));
                 }
@@ -323,51 +323,20 @@ impl Table {
     }
 }
 
-/// Lines of at most `width`, broken at spaces; a longer word stays whole.
-fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
+/// Wraps each line at `width` and indents its continuation lines. It breaks only at spaces, so a longer word stays whole.
+pub fn fold(text: &str, width: Option<usize>, indent: usize) -> String {
     // Narrower than this, broken lines read worse than what the terminal does by itself.
     const NARROWEST: usize = 16;
 
-    let Some(width) = width.filter(|&width| width >= NARROWEST) else { return vec![text.to_owned()] };
-    let mut lines = vec![String::new()];
-    for word in text.split(' ') {
-        let line = lines.last_mut().expect("there is always a line");
-        if line.is_empty() {
-            line.push_str(word);
-        } else if line.width() + 1 + word.width() <= width {
-            line.push(' ');
-            line.push_str(word);
-        } else {
-            lines.push(word.to_owned());
-        }
-    }
+    let width = width.filter(|&width| width >= NARROWEST + indent).unwrap_or(usize::MAX);
+    let spaces = " ".repeat(indent);
+    let options = textwrap::Options::new(width)
+        .subsequent_indent(&spaces)
+        .break_words(false)
+        .word_splitter(textwrap::WordSplitter::NoHyphenation);
 
-    lines
-}
-
-/// Wraps each line at `width` and indents its continuation lines.
-pub fn fold(text: &str, width: Option<usize>, indent: usize) -> String {
-    let fold_line = |line: &str| {
-        let mut rest = line.to_owned();
-        let mut folded = String::new();
-        // The first line is as wide as the terminal, the others less by their indent.
-        if let [first, more @ ..] = wrap(&rest, width).as_slice()
-            && !more.is_empty()
-        {
-            folded = format!("{}\n", first.trim_end());
-            rest = more.join(" ");
-            let lines = wrap(rest.trim_start(), width.map(|width| width.saturating_sub(indent)));
-            rest = lines
-                .iter()
-                .map(|line| format!("{}{line}", " ".repeat(indent)))
-                .collect::<Vec<_>>()
-                .join("\n");
-        }
-
-        folded + &rest
-    };
-
-    text.lines().map(fold_line).collect::<Vec<_>>().join("\n")
+    let lines: Vec<String> = text.lines().map(|line| textwrap::fill(line, &options)).collect();
+    lines.join("\n")
 }
 
 /// The terminal width of standard error; `None` if it is not a terminal.
