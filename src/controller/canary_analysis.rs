@@ -147,7 +147,7 @@ struct Sample {
 }
 
 impl Sample {
-    /// Divides each coarse bucket in the proportions of `fine`, which lacks the requests of nodes older than 0.6.
+    /// Divides each coarse bucket in the proportions of `fine`.
     fn new(reported: &Counted, fine: &BTreeMap<usize, u32>) -> Self {
         let bucket = |bounds_us: &[u64], index: usize, count: f64| {
             let from_us = index.checked_sub(1).map_or(0, |below| bounds_us[below]);

@@ -35,7 +35,7 @@ pub struct Account {
     pub rejected: u64,
     /// Those with the status 400, 413 or 429.
     pub bad_requests: u64,
-    /// `counted.latency` by fine bucket. Empty from a proxy older than 0.6.
+    /// `counted.latency` by fine bucket.
     pub fine_latency: BTreeMap<u32, u64>,
 }
 

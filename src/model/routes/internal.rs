@@ -50,7 +50,7 @@ pub struct Internal {
     /// The slots that have a name and an address of their own.
     #[serde(default)]
     pub slots: NamedSlots,
-    /// `None` below feature level 5, where a node may return to a version that would never close a direct path.
+    /// `None` in a worker's cached table from before feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direct: Option<DirectRules>,
 }

@@ -44,7 +44,7 @@ pub struct RouteOptions {
     /// Value of `Strict-Transport-Security`.
     pub hsts: Option<String>,
 
-    /// The container's port. `None`: that of the process. Needs feature level 5.
+    /// The container's port. `None`: that of the process.
     pub target_port: Option<u16>,
     pub protocol: Protocol,
     /// Time allowed for the response head. `None`: the proxy's default.
@@ -54,11 +54,11 @@ pub struct RouteOptions {
     pub idle_timeout_ms: Option<u64>,
     /// Further attempts after an instance received a request and failed.
     pub retries: Option<u8>,
-    /// `Some(false)`: each HTTP/1 request gets a new connection to the app. Needs feature level 4.
+    /// `Some(false)`: each HTTP/1 request gets a new connection to the app.
     pub reuse_connections: Option<bool>,
-    /// Receives a request's body before an instance gets the request. Needs feature level 6.
+    /// Receives a request's body before an instance gets the request.
     pub buffer_requests: bool,
-    /// Reads a response's body ahead of a slow client. Needs feature level 6.
+    /// Reads a response's body ahead of a slow client.
     pub buffer_responses: bool,
     /// Pins each client to one instance with a cookie.
     pub sticky: bool,
@@ -72,12 +72,12 @@ pub struct RouteOptions {
     pub allow: Vec<String>,
     /// Admits only users of the cluster's identity provider.
     pub sign_in: Option<SignIn>,
-    /// Admits only requests that another app approves. Needs feature level 6.
+    /// Admits only requests that another app approves.
     pub forward_auth: Option<ForwardAuth>,
     /// The route is meant to have less protection than the routes whose requests it takes. Needs feature level 8.
     pub open: bool,
     pub maintenance: Option<Maintenance>,
-    /// Replaces the proxy's own 502, 503 and 504 pages. Needs feature level 6.
+    /// Replaces the proxy's own 502, 503 and 504 pages.
     pub error_html: Option<String>,
 
     /// `None`: on.

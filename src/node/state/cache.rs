@@ -1,7 +1,7 @@
 //! A worker's encoded projection on disk, so that it can start without a server.
 //!
 //! ```text
-//! whole:    hash, projection                    every version reads this
+//! whole:    hash, projection                    only read: workers before 0.6 stored it
 //! journal:  MAGIC, then for each change: length, inverted length, hash, patch
 //! ```
 //! A projection is its routes, followed by the rest. Most changes only add entries to the end of the routes, where they
@@ -26,13 +26,6 @@ pub(super) struct CacheFile {
     path: PathBuf,
     /// `None` if the next change must rewrite the file.
     journal: Option<Journal>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
-    Whole,
-    /// Needs feature level 6, below which the worker may be downgraded.
-    Journal,
 }
 
 /// The contents of a journal that this process has written.
@@ -68,13 +61,10 @@ impl CacheFile {
         self.journal = None;
     }
 
-    pub fn write(&mut self, routes: &[u8], rest: &[u8], format: Format) -> io::Result<()> {
+    pub fn write(&mut self, routes: &[u8], rest: &[u8]) -> io::Result<()> {
         let projection = [routes, rest].concat();
         // A failure may leave half an entry, so only success puts the journal back.
         let journal = self.journal.take().filter(Journal::has_capacity);
-        if format == Format::Whole {
-            return self.replace(&with_hash(&projection));
-        }
 
         let (entries, patch_bytes) = match journal {
             Some(old) => {
@@ -187,7 +177,7 @@ mod tests {
         let mut cache = CacheFile::new(dir.path().join("projection"));
         let mut sizes = Vec::new();
         for index in 0..510 {
-            cache.write(&[], &projection(index), Format::Journal).unwrap();
+            cache.write(&[], &projection(index)).unwrap();
             sizes.push(std::fs::metadata(&cache.path).unwrap().len());
         }
 
@@ -197,11 +187,19 @@ mod tests {
     }
 
     #[test]
+    fn stored_whole_projection_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = CacheFile::new(dir.path().join("projection"));
+        std::fs::write(&cache.path, [blake3::hash(b"routes").as_bytes(), &b"routes"[..]].concat()).unwrap();
+        assert_eq!(cache.read().unwrap(), Some(b"routes".to_vec()));
+    }
+
+    #[test]
     fn torn_entry_is_ignored_and_other_damage_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut cache = CacheFile::new(dir.path().join("projection"));
         for index in 1..=3 {
-            cache.write(&[], &projection(index), Format::Journal).unwrap();
+            cache.write(&[], &projection(index)).unwrap();
         }
         let mut bytes = std::fs::read(&cache.path).unwrap();
         let read = |bytes: &[u8]| {

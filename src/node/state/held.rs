@@ -1,6 +1,6 @@
 //! The projection that a node holds: its updates from a server's stream, and its form in the cache.
 
-use super::cache::{CacheFile, Format};
+use super::cache::CacheFile;
 use crate::member::Cluster;
 use nodectl_controller::vault::NodeKey;
 use nodectl_model::ids::ViewVersion;
@@ -128,7 +128,7 @@ impl Update {
     }
 
     /// Stores the state that results from `table` and this update.
-    pub fn store(&self, table: &RoutingTable, cache: &mut CacheFile, format: Format) -> io::Result<()> {
+    pub fn store(&self, table: &RoutingTable, cache: &mut CacheFile) -> io::Result<()> {
         let rest = v1::Projection {
             version: Some(self.assignments.version.into()),
             assignments: Some((&self.assignments).into()),
@@ -138,8 +138,7 @@ impl Update {
         };
         let rest = rest.encode_to_vec();
 
-        if format == Format::Journal
-            && let Some(entries) = self.replaced_entries(table)
+        if let Some(entries) = self.replaced_entries(table)
             && cache.extend(&entries, &rest)?
         {
             return Ok(());
@@ -149,7 +148,7 @@ impl Update {
         if let Some(change) = self.table.clone() {
             change.apply_to(&mut table);
         }
-        cache.write(&encode_routes(&table), &rest, format)
+        cache.write(&encode_routes(&table), &rest)
     }
 
     /// The change as bytes to append to the encoded `table`, unless it needs more than that. Protobuf merges the two, and
@@ -245,7 +244,7 @@ mod tests {
             next.assignments.version = table.version;
             next.edge.ciphertext = vec![index as u8 / 4; 500].into();
 
-            next.store(&held.table, &mut cache, Format::Journal).unwrap();
+            next.store(&held.table, &mut cache).unwrap();
             held.apply(next);
             assert_eq!(held.table, table);
             assert_eq!(read(&cache).unwrap(), held, "at {index}");
@@ -264,9 +263,7 @@ mod tests {
         let mut held = WorkerState::default();
         held.assignments.version = ViewVersion { incarnation: 1, index: 9, own: 0 };
         held.table.version = held.assignments.version;
-        update(&held, TableChange::Whole(held.table.clone()))
-            .store(&held.table, &mut cache, Format::Whole)
-            .unwrap();
+        update(&held, TableChange::Whole(held.table.clone())).store(&held.table, &mut cache).unwrap();
         assert_eq!(read(&cache).unwrap(), held);
 
         let mut bytes = std::fs::read(&file).unwrap();

@@ -1,7 +1,7 @@
 //! A worker's connection to any server: receives its projection, caches it on disk for offline
 //! starts, and sends status reports and heartbeats.
 
-use super::cache::{CacheFile, Format};
+use super::cache::CacheFile;
 use super::certificates::CertificateFile;
 pub use super::held::WorkerState;
 use super::held::read;
@@ -353,14 +353,13 @@ impl Link {
                     return Err(status.into());
                 }
             };
-            let format = if part.patches.is_some() { Format::Journal } else { Format::Whole };
             baseline.unpack(&mut part)?;
-            self.take(part, format)?;
+            self.take(part)?;
         }
     }
 
     /// Applies a projection update, and caches the result.
-    fn take(&self, mut part: v1::Projection, format: Format) -> anyhow::Result<()> {
+    fn take(&self, mut part: v1::Projection) -> anyhow::Result<()> {
         let has_new_secrets = part.secrets.is_some() || part.edge.is_some();
         let certificate_changes = part.certificate_changes.clone();
         let servers = part.servers.take();
@@ -385,7 +384,7 @@ impl Link {
             if has_new_secrets {
                 cache.discard_history();
             }
-            if let Err(error) = update.store(&self.held.borrow().table, &mut cache, format) {
+            if let Err(error) = update.store(&self.held.borrow().table, &mut cache) {
                 // The cache is needed only to start without a server.
                 tracing::warn!("could not cache the cluster state: {error:#}");
             }

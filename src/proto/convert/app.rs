@@ -379,7 +379,7 @@ impl TryFrom<v1::StopPolicy> for StopPolicy {
 impl From<&RouteSpec> for v1::RouteSpec {
     fn from(route: &RouteSpec) -> Self {
         let mut options_json = route.options.encode();
-        // Nodes below feature level 2 know no wildcards, and the gate looks at this field.
+        // Stored releases have this marker on a wildcard host, and their hashes include it.
         if options_json.is_empty() && route.host.as_ref().is_some_and(|host| host.starts_with("*.")) {
             options_json = "{}".into();
         }

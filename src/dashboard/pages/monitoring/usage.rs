@@ -147,7 +147,7 @@ fn render(
     let from_ms = request.since_ms.unwrap_or(end_ms.saturating_sub(request.window_ms));
     let from_ms = from_ms.min(until_ms.saturating_sub(step_ms));
 
-    // A server older than 0.5 ignores the node, and one older than 0.6 ignores the bounds.
+    // A server may send more than the requested bounds.
     let series = reply.series.into_iter().filter(|series| series.app == request.app);
     let mut points: Vec<_> = series.flat_map(|series| series.points).collect();
     points.retain(|point| point.at_ms + step_ms > from_ms && point.at_ms <= until_ms);

@@ -36,7 +36,7 @@ impl Record {
 
 /// The formulas that give their value again from the final values of the others. A line that a later one replaces does not.
 pub(super) fn repeatable(source: &Source) -> Vec<Formula> {
-    // A server of version 0.5 may read the record, and would miss the derived values.
+    // Without encrypted passwords, the record keeps the derived values themselves.
     if source.unencrypted.is_none() {
         return Vec::new();
     }

@@ -98,9 +98,7 @@ fn publish(
     let port = *source.http_ports.entry(exposure.service.clone()).or_insert(exposure.port);
     let target_port = exposure.port.filter(|_| exposure.port != port);
     if let Some(other) = target_port.filter(|_| !routes_ports) {
-        return Err(Unsupported(format!(
-            "port {other} gets a URL with `nodectl project update`, once all nodes run 0.5"
-        )));
+        return Err(Unsupported(format!("port {other} gets a URL with `nodectl project update`")));
     }
 
     if let Some(route) = hosts
