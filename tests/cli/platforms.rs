@@ -63,15 +63,44 @@ fn a_refused_key_names_its_line_and_nothing_is_written() {
 }
 
 #[test]
-fn a_build_argument_that_may_be_a_password_is_named() {
+fn every_password_in_a_converted_build_is_named() {
     let directory = tempfile::tempdir().unwrap();
-    let compose = "services: { shop: { build: { context: ., args: { MODE: fast, NPM_TOKEN: abc123456 } } } }";
+    let compose = "services:
+      shop:
+        build:
+          dockerfile_inline: \"FROM scratch\\nENV T=${API_TOKEN}\"
+          args: { MAPS_KEY: abc123456, MODE: fast, NPMRC: 'auth=${API_TOKEN}' }";
     std::fs::write(directory.path().join("compose.yaml"), compose).unwrap();
-    std::fs::write(directory.path().join("Dockerfile"), "FROM scratch").unwrap();
+    std::fs::write(directory.path().join(".env"), "API_TOKEN=hunter2hunter2").unwrap();
 
     let converted = run(directory.path(), &["project", "convert"]);
-    let report = "services.shop.build.args: the manifest has the value of NPM_TOKEN";
-    assert!(converted.stdout.contains(report), "{}{}", converted.stdout, converted.stderr);
+    for report in ["args: MAPS_KEY, NPMRC may hold a password", "inline: the Dockerfile may hold a password"]
+    {
+        assert!(converted.stdout.contains(report), "{}{}", converted.stdout, converted.stderr);
+    }
+}
+
+#[test]
+fn a_password_that_is_a_word_of_the_compose_file_hides_only_its_variables() {
+    let directory = tempfile::tempdir().unwrap();
+    let compose = "services:
+      db:
+        image: postgres:18
+        command: [postgres, -c, fsync=on]
+        environment: { POSTGRES_USER: postgres, POSTGRES_PASSWORD: '${DB_PASSWORD}' }";
+    std::fs::write(directory.path().join("compose.yaml"), compose).unwrap();
+    std::fs::write(directory.path().join(".env"), "DB_PASSWORD=postgres").unwrap();
+
+    let mut command = nodectl(directory.path(), &["project", "convert", "-o", "json"]);
+    command.env("TMPDIR", directory.path());
+    let converted: serde_json::Value = serde_json::from_str(&Run::of(command).stdout).unwrap();
+    let [secret] = &converted["secrets"].as_array().unwrap()[..] else { panic!("{converted}") };
+    assert_eq!(std::fs::read_to_string(secret["path"].as_str().unwrap()).unwrap(), "postgres");
+
+    let manifest = std::fs::read_to_string(directory.path().join("db.nodectl.toml")).unwrap();
+    for line in [r#"POSTGRES_USER = "postgres""#, r#"command = ["postgres", "-c", "fsync=on"]"#] {
+        assert!(manifest.contains(line), "{manifest}");
+    }
 }
 
 #[test]

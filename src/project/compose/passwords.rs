@@ -1,10 +1,12 @@
 //! Recognizes the passwords in a Compose project, so that they are stored as secrets.
 
 use super::yaml::entries;
-use super::{Source, names};
+use super::{Outcome, Source, Target, names};
+use crate::dotenv;
 use nodectl_model::app::secret::VALUE_BYTES_MAX;
 use nodectl_model::app::secret::passwords::{PASSWORD_BYTES_MIN, password_in};
 use std::collections::BTreeSet;
+use std::io;
 
 impl Source {
     /// Makes a secret of each password among the variables, and of every variable or argument that contains one.
@@ -22,6 +24,38 @@ impl Source {
         self.unencrypted = Some(Box::new(self.clone()));
         self.secret_values.extend(passwords);
         self.uses_placeholders = true;
+    }
+
+    /// As [`Self::encrypt_passwords`], for manifests that people read and commit.
+    ///
+    /// A password that the Compose files spell out is committed already, and may be a word such as `postgres`. Other
+    /// variables and commands that contain it therefore stay readable.
+    pub fn separate_passwords(&mut self) -> io::Result<()> {
+        let written: String =
+            self.files.iter().map(|file| dotenv::read_text(file)).collect::<io::Result<_>>()?;
+        self.encrypt_passwords();
+        self.secret_values.retain(|password| !written.contains(password.as_str()));
+        Ok(())
+    }
+
+    /// The report on a key of a build, if a conversion writes a password with it. `values` are names and texts.
+    ///
+    /// The values stay, because a name such as `PUBLIC_MAPS_KEY` also looks like that of a password.
+    pub(super) fn report_build_passwords<'a>(
+        &self,
+        target: Target<'_>,
+        values: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Outcome {
+        let has_password =
+            |(name, text): &(&str, &str)| password_in(name, text).is_some() || self.has_secret(text);
+        let names: Vec<&str> = values.into_iter().filter(has_password).map(|(name, _)| name).collect();
+        match target {
+            Target::Import if !names.is_empty() => Outcome::Changed(format!(
+                "{} may hold a password; move that to `secrets` in [build] before you commit the files",
+                names.join(", ")
+            )),
+            _ => Outcome::Kept,
+        }
     }
 
     /// The project before [`Self::encrypt_passwords`], as version 0.5 deployed it.

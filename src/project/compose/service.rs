@@ -5,9 +5,8 @@ use super::canonical::is_remote;
 use super::merge::merge;
 use super::values::{bytes, cpu_milli, duration, milliseconds, number, size, words};
 use super::yaml::{entries, entries_mut, is_true, items, strings, take, text};
-use super::{App, Context, KeyReport, Target, keys, relative};
+use super::{App, Context, KeyReport, keys, relative};
 use crate::source::normalize;
-use nodectl_model::app::secret::passwords::password_in;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -192,19 +191,15 @@ impl Service<'_> {
             "build.target" => build["target"] = text(value)?.into(),
             "build.args" => {
                 build["args"] = assignments(value)?;
-                // It stays, because a name such as `PUBLIC_MAPS_KEY` also looks like that of a password.
-                let password = entries(&build["args"]).find(|(name, value)| {
-                    value.as_str().is_some_and(|text| password_in(name, text).is_some())
-                });
-                if let (Some((name, _)), Target::Import) = (password, self.context.target) {
-                    let advice = "if it is a password, use `secrets` in [build] before you commit the file";
-                    return Ok(Changed(format!("the manifest has the value of {name}; {advice}")));
-                }
+                let arguments = entries(&build["args"]).filter_map(|(name, it)| Some((name, it.as_str()?)));
+                return Ok(self.context.source.report_build_passwords(self.context.target, arguments));
             }
             "build.dockerfile_inline" => {
                 let context = Path::new(text(&self.source["build"]["context"])?);
                 build["dockerfile"] = relative(context, &self.app.dockerfile_path()).into();
                 self.app.dockerfile = Some(text(value)?.to_owned());
+                let file = [("the Dockerfile", text(value)?)];
+                return Ok(self.context.source.report_build_passwords(self.context.target, file));
             }
             "build.pull" => self.app.always_pulls |= is_true(value),
             "build.no_cache" => self.app.skips_cache = is_true(value),

@@ -75,7 +75,7 @@ pub fn run(args: ConvertArguments) -> anyhow::Result<()> {
     }
 
     let mut source = args.compose.options(given, PathBuf::new()).load()?;
-    source.encrypt_passwords();
+    source.separate_passwords()?;
     let project = source.translate(Target::Import)?;
 
     let as_named = source.files[0].parent().unwrap_or(Path::new(""));
@@ -150,7 +150,8 @@ fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
         out.line(format!("  rm -r {}", quoted(directory)?))?;
     }
 
-    out.line("\nDeploy in this order:")?;
+    out.line("\nPasswords are found by their variables' names, so check the manifests for others before you commit them.")?;
+    out.line("Deploy in this order:")?;
     for manifest in &import.manifests {
         out.line(format!("  nodectl deploy -f {}", quoted(&manifest.path)?))?;
     }
