@@ -1,9 +1,11 @@
 //! Runs an app's command as a process of this machine, for `dev --no-isolation`. Start at [`admit`].
 //!
 //! The command runs in the directory that the user named, and no file of its image is read. Its shim is a subreaper,
-//! so the shim's descendants take the place of a cgroup.
+//! so the shim's descendants take the place of a cgroup. A second subreaper above the shim inherits them if it is
+//! killed.
 
 use crate::launch::{ContainerConfig, Launch, UserNamespace};
+use nix::unistd::ForkResult;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -13,7 +15,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
-/// Marks an instance's processes, so that they can be found after their shim was killed.
+/// Marks an instance's processes, so that they can be found after both their shim and its reaper were killed.
 const MARKER_VARIABLE: &str = "NODECTL_HOST_PROCESS";
 /// The directories in which projects keep their own programs, such as gunicorn.
 const PROGRAM_DIRECTORIES: [&str; 3] = [".venv/bin", "venv/bin", "node_modules/.bin"];
@@ -85,6 +87,25 @@ pub(crate) fn address(order: &ContainerConfig) -> Option<SocketAddr> {
     Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port.parse::<u16>().ok()?)))
 }
 
+/// Splits a starting shim in two. The child returns, and continues as the shim. The parent waits for the shim's end,
+/// kills the processes that it left, and exits. It holds the node's connection until then, so the node replaces an
+/// instance only after its processes have ended.
+///
+/// # Safety
+/// This process must have one thread.
+pub(crate) unsafe fn fork_reaper() -> io::Result<()> {
+    // SAFETY: the caller guarantees one thread, so the child may do all that this process could.
+    let ForkResult::Parent { child } = (unsafe { nix::unistd::fork() })? else {
+        // A child does not inherit this attribute.
+        return Ok(rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?);
+    };
+
+    let _ = rustix::thread::set_name(c"nodectl-reaper");
+    while nix::sys::wait::waitpid(child, None) == Err(nix::errno::Errno::EINTR) {}
+    kill_descendants();
+    std::process::exit(0)
+}
+
 /// The command that the shim starts.
 pub(crate) fn command(order: &ContainerConfig) -> Command {
     let mut command = Command::new("/bin/sh");
@@ -129,7 +150,8 @@ pub(crate) fn kill_descendants() {
     }
 }
 
-/// Kills the processes that a killed shim has left. `scratch` identifies their instance.
+/// Kills the processes that outlived both their shim and its reaper, as after `pkill -9 nodectl`. `scratch` identifies
+/// their instance. Misses a process that has changed its environment, or is executing a program at that moment.
 pub(crate) fn kill_orphans(scratch: &Path) {
     let marker = [MARKER_VARIABLE.as_bytes(), b"=", scratch.as_os_str().as_bytes()].concat();
     let is_marked = |pid: &i32| {

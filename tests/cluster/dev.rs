@@ -93,10 +93,7 @@ fn host_processes_have_own_ports_and_end_with_their_node() {
     fs::remove_file(app.dir.join(".env")).unwrap();
     wait_for_page(&node, "/", "Hello from ");
 
-    let before = app.processes();
-    let parents = before.iter().filter_map(|pid| status_field(*pid, "PPid")?.parse().ok());
-    let is_shim = |pid: &i32| status_field(*pid, "Name").is_some_and(|name| name == "nodectl-shim");
-    let shim = parents.filter(is_shim).max().unwrap();
+    let shim = app.shim();
     signal(shim, libc::SIGKILL);
     wait_for("the node to notice the shim's end", SOON, || status_field(shim, "Name").map_or(Ok(()), Err));
 
@@ -104,6 +101,45 @@ fn host_processes_have_own_ports_and_end_with_their_node() {
     node.ok(&["deploy", other.path(), "--name", "other"]);
     node.end(libc::SIGKILL);
     app.wait_until_nothing_runs(&node);
+}
+
+/// The environment is no way to find a process: it is empty during an `exec`, and Puma overwrites it with its title.
+#[test]
+fn killed_shim_leaves_no_host_process_even_without_its_node() {
+    let Some(app) = App::hello() else { return };
+    app.write("Procfile", "web: (setsid env -i sleep 600 &); python3 app.py");
+    let mut node = app.start_without_isolation(&[]);
+    wait_for_page(&node, "/", "Hello from ");
+
+    let before = app.processes();
+    signal(app.shim(), libc::SIGKILL);
+    app.wait_for_end_of(&before);
+    wait_for_page(&node, "/", "Hello from ");
+
+    let shim = app.shim();
+    signal(shim, libc::SIGSTOP);
+    node.end(libc::SIGKILL);
+    signal(shim, libc::SIGKILL);
+    app.wait_until_nothing_runs(&node);
+}
+
+#[test]
+fn next_start_ends_the_host_processes_that_outlived_all_of_nodectl() {
+    let Some(app) = App::hello() else { return };
+    let mut node = app.start_without_isolation(&[]);
+    wait_for_page(&node, "/", "Hello from ");
+
+    let before = app.processes();
+    let own = processes_of(&node);
+    for number in [libc::SIGSTOP, libc::SIGKILL] {
+        own.iter().for_each(|pid| signal(*pid, number));
+    }
+    node.ends();
+    assert!(!app.processes().is_empty());
+
+    node.start_by(&app.arguments_without_isolation());
+    app.wait_for_end_of(&before);
+    assert!(node.interrupt().success());
 }
 
 #[test]
@@ -238,9 +274,12 @@ impl App {
         fs::write(self.dir.join(name), content).unwrap();
     }
 
+    fn arguments_without_isolation(&self) -> [&str; 7] {
+        ["dev", "--http", "127.0.0.1:0", "--https", "off", "--no-isolation", self.path()]
+    }
+
     fn start_without_isolation(&self, flags: &[&str]) -> Node {
-        let common = ["dev", "--http", "127.0.0.1:0", "--https", "off", "--no-isolation", self.path()];
-        let node = Node::start_as(&[&common, flags].concat());
+        let node = Node::start_as(&[&self.arguments_without_isolation(), flags].concat());
         assert!(node.ready.contains("Nothing is isolated"), "{}", node.ready);
         node
     }
@@ -251,10 +290,27 @@ impl App {
         all_processes().filter(is_here).collect()
     }
 
-    fn wait_until_nothing_runs(&self, node: &Node) {
-        wait_for("all processes to end", SOON, || {
-            let left = [self.processes(), processes_of(node)].concat();
-            if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
-        });
+    /// The shim of one of its instances.
+    fn shim(&self) -> i32 {
+        let parents = self.processes().into_iter().filter_map(|pid| status_field(pid, "PPid")?.parse().ok());
+        let is_shim = |pid: &i32| status_field(*pid, "Name").is_some_and(|name| name == "nodectl-shim");
+        parents.filter(is_shim).max().unwrap()
     }
+
+    fn wait_for_end_of(&self, pids: &[i32]) {
+        wait_until_empty(|| self.processes().into_iter().filter(|pid| pids.contains(pid)).collect());
+    }
+
+    fn wait_until_nothing_runs(&self, node: &Node) {
+        wait_until_empty(|| [self.processes(), processes_of(node)].concat());
+    }
+}
+
+/// On failure, names each process that is left.
+fn wait_until_empty(list_processes: impl Fn() -> Vec<i32>) {
+    let describe = |pid: i32| (pid, status_field(pid, "Name"), status_field(pid, "PPid"));
+    wait_for("the end of the processes", SOON, || {
+        let left: Vec<_> = list_processes().into_iter().map(describe).collect();
+        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+    });
 }

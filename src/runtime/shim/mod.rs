@@ -159,6 +159,11 @@ fn start_up(directory: &Path) -> Result<serve::Shim, String> {
     let order: ContainerConfig =
         serde_json::from_slice(&order).map_err(|error| format!("could not read the order: {error}"))?;
 
+    if crate::host_process::matches(&order) {
+        // SAFETY: `run` has asserted that there is one thread.
+        unsafe { crate::host_process::fork_reaper() }.map_err(|error| format!("could not fork: {error}"))?;
+    }
+
     // Bind first, so that a restarted node sees that this container has a shim.
     let listener = UnixListener::bind(home.file(SOCKET)).map_err(at_home("listen"))?;
     if order.cgroup.layout == crate::cgroup::Layout::V2 && !trial::is_enabled() {
