@@ -1,6 +1,6 @@
 //! `nodectl dev DIR`: saves, `.env`, databases and apps without isolation. Only the databases need root.
 
-use crate::harness::{Node, on_own_network, signal, text, wait_for};
+use crate::harness::{BINARY, Node, on_own_network, signal, text, wait_for};
 use crate::postgres_image::{self, TAG};
 use crate::selection::can_run_trial_nodes;
 use crate::skipped::has_programs;
@@ -9,7 +9,10 @@ use crate::trial::{
     all_processes, assert_refused, failure, processes_of, start_dev, status_field, wait_for_page,
 };
 use std::fs;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 
 const HELLO: &str = include_str!("../../examples/hello/app.py");
 /// Leaves a process in a session of its own.
@@ -140,6 +143,28 @@ fn next_start_ends_the_host_processes_that_outlived_all_of_nodectl() {
     node.start_by(&app.arguments_without_isolation());
     app.wait_for_end_of(&before);
     assert!(node.interrupt().success());
+}
+
+#[test]
+fn shim_ends_if_its_node_died_while_it_started() {
+    let Some(app) = App::hello() else { return };
+    let mut node = app.start_without_isolation(&[]);
+    wait_for_page(&node, "/", "Hello from ");
+    let arguments = fs::read_to_string(format!("/proc/{}/cmdline", app.shim())).unwrap();
+    let run_directory = arguments.split_terminator('\0').next_back().unwrap();
+    let copy = tempfile::tempdir().unwrap();
+    fs::copy(format!("{run_directory}/order"), copy.path().join("order")).unwrap();
+    assert!(node.interrupt().success());
+
+    let (closed, _) = UnixStream::pair().unwrap();
+    let mut command = Command::new(BINARY);
+    command.args(["shim", "--trial"]).arg(copy.path()).stdin(OwnedFd::from(closed));
+    let mut shim = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    wait_for("the shim to end", SOON, || shim.try_wait().unwrap().ok_or("it runs".to_owned()));
+
+    assert!(shim.wait().unwrap().success());
+    assert!(copy.path().join("exit").exists());
+    assert_eq!(app.processes(), [0; 0]);
 }
 
 #[test]

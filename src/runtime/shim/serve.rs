@@ -152,7 +152,9 @@ impl Shim {
     pub(super) fn announce(&mut self, node: UnixStream) {
         let mut connection = Connection::new(node);
         connection.reply(0, Answer::Snapshot(self.snapshot()));
-        self.connections.push(connection);
+        if !connection.gone {
+            self.connections.push(connection);
+        }
     }
 
     fn snapshot(&self) -> Snapshot {
@@ -168,6 +170,7 @@ impl Shim {
     /// Runs until the container has exited and is cleaned up.
     pub(super) fn serve(mut self) -> io::Result<()> {
         let exit = loop {
+            self.abandon_if_orphaned();
             self.wait()?;
             self.read_output();
             self.read_executed();
@@ -179,7 +182,6 @@ impl Shim {
             if let Some(status) = self.reap() {
                 break self.exit(status);
             }
-            self.abandon_if_orphaned();
             self.oom_kills.sample(Instant::now(), || self.order.cgroup.oom_kills());
         };
 
