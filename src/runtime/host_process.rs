@@ -87,19 +87,23 @@ pub(crate) fn address(order: &ContainerConfig) -> Option<SocketAddr> {
     Some(SocketAddr::from((Ipv4Addr::LOCALHOST, port.parse::<u16>().ok()?)))
 }
 
-/// Splits a starting shim in two. The child returns, and continues as the shim. The parent waits for the shim's end,
-/// kills the processes that it left, and exits. It holds the node's connection until then, so the node replaces an
-/// instance only after its processes have ended.
+/// Splits a starting shim in two. The child returns, and continues as the shim. The parent, which is a subreaper
+/// already, waits for the shim's end, kills the processes that it left, and exits. It holds the node's connection
+/// until then, so the node replaces an instance only after its processes have ended.
 ///
 /// # Safety
 /// This process must have one thread.
 pub(crate) unsafe fn fork_reaper() -> io::Result<()> {
     // SAFETY: the caller guarantees one thread, so the child may do all that this process could.
     let ForkResult::Parent { child } = (unsafe { nix::unistd::fork() })? else {
+        // The app may signal its whole process group, which must not include the reaper.
+        rustix::process::setsid()?;
         // A child does not inherit this attribute.
         return Ok(rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?);
     };
 
+    // `pkill nodectl` must not end it before the shim. Blocking fails only for invalid arguments.
+    let _ = nix::sys::signal::SigSet::all().thread_block();
     let _ = rustix::thread::set_name(c"nodectl-reaper");
     while nix::sys::wait::waitpid(child, None) == Err(nix::errno::Errno::EINTR) {}
     kill_descendants();

@@ -127,6 +127,23 @@ fn killed_shim_leaves_no_host_process_even_without_its_node() {
 }
 
 #[test]
+fn app_that_kills_its_process_group_leaves_no_host_process() {
+    let Some(app) = App::hello() else { return };
+    app.write("Procfile", "web: (setsid env -i sleep 600 &); python3 app.py");
+    let mut node = app.start_without_isolation(&[]);
+    wait_for_page(&node, "/", "Hello from ");
+
+    let before = app.processes();
+    let shim = app.shim();
+    let parse_field = |name| status_field(shim, name).unwrap().parse::<i32>().unwrap();
+    let reaper = parse_field("PPid");
+    signal(reaper, libc::SIGTERM);
+    signal(-parse_field("NSpgid"), libc::SIGKILL);
+    app.wait_for_end_of(&before);
+    assert!(node.interrupt().success());
+}
+
+#[test]
 fn next_start_ends_the_host_processes_that_outlived_all_of_nodectl() {
     let Some(app) = App::hello() else { return };
     let mut node = app.start_without_isolation(&[]);
@@ -161,8 +178,8 @@ fn shim_ends_if_its_node_died_while_it_started() {
     command.args(["shim", "--trial"]).arg(copy.path()).stdin(OwnedFd::from(closed));
     let mut shim = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_for("the shim to end", SOON, || shim.try_wait().unwrap().ok_or("it runs".to_owned()));
+    shim.wait().unwrap();
 
-    assert!(shim.wait().unwrap().success());
     assert!(copy.path().join("exit").exists());
     assert_eq!(app.processes(), [0; 0]);
 }

@@ -3,7 +3,8 @@
 //!
 //! The node executes `nodectl shim FOLDER` from the sealed binary, with a socket as standard input. The shim
 //! has one thread and no async runtime, because it forks and joins namespaces. To outlive the node it has its
-//! own session and cgroup, and ignores SIGHUP and SIGPIPE.
+//! own session and cgroup, and ignores SIGHUP and SIGPIPE. The shim of a host process runs below a reaper: see
+//! `host_process`.
 //!
 //! ```text
 //!  main ─ daemonise ─ create (in a maker of its own: rootdir, spec, libcontainer)
@@ -161,7 +162,8 @@ fn start_up(directory: &Path) -> Result<serve::Shim, String> {
 
     if crate::host_process::matches(&order) {
         // SAFETY: `run` has asserted that there is one thread.
-        unsafe { crate::host_process::fork_reaper() }.map_err(|error| format!("could not fork: {error}"))?;
+        unsafe { crate::host_process::fork_reaper() }
+            .map_err(|error| format!("could not start its reaper: {error}"))?;
     }
 
     // Bind first, so that a restarted node sees that this container has a shim.
