@@ -150,21 +150,26 @@ mod tests {
     use super::*;
     use nodectl_project::file_list::KnownFiles;
     use nodectl_project::source::Context;
+    use std::process::Command;
+
+    /// Prints each entry's type, path and link target, and each file's hash. A minimal system has no `diff`.
+    const LIST_TREE: &str = r"find . -printf '%y %p %l\n' -type f -exec sha256sum {} + | sort";
 
     /// Runs a script in the source, and uploads that. Returns the size of the upload.
     fn change(cache: &Arc<Cache>, key: &str, source: &Path, script: &str) -> usize {
-        let run = |script: &str| {
-            let status = std::process::Command::new("sh").args(["-ec", script]).current_dir(source).status();
-            assert!(status.unwrap().success(), "{script}");
+        let run = |directory: &Path, script: &str| {
+            let output = Command::new("sh").args(["-ec", script]).current_dir(directory).output().unwrap();
+            assert!(output.status.success() && output.stderr.is_empty(), "{script}: {output:?}");
+            String::from_utf8(output.stdout).unwrap()
         };
-        run(script);
+        run(source, script);
 
         let mut mirror = Mirror::open(cache.clone(), key.into()).unwrap();
         let context = Context::for_dockerfile(source, &source.join("Dockerfile")).unwrap();
         let mut list = Vec::new();
         context.write_list(&KnownFiles::decode(&mirror.known_files()), &mut list).unwrap();
         mirror.update(&mut &list[..], u64::MAX, true).unwrap();
-        run(&format!("diff -r --no-dereference . {}", mirror.directory().display()));
+        assert_eq!(run(&mirror.directory(), LIST_TREE), run(source, LIST_TREE));
         list.len()
     }
 
