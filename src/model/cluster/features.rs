@@ -36,18 +36,22 @@ pub const LEVEL_7: u32 = 7;
 /// The commands and fields added in version 0.8.
 pub const LEVEL_8: u32 = 8;
 
+/// The commands and fields added in version 0.9.
+pub const LEVEL_9: u32 = 9;
+
 /// The level of the previous release, the only one from which a running cluster upgrades.
 pub const FLOOR: u32 = NEWEST - 1;
 
 /// The ways to upgrade a cluster that is below [`FLOOR`].
-pub const FLOOR_ADVICE: &str = "a running cluster upgrades only from nodectl 0.7: upgrade to 0.7 first, \
+pub const FLOOR_ADVICE: &str = "a running cluster upgrades only from nodectl 0.8: upgrade to 0.8 first, \
     or install this version everywhere and restart all nodes together";
 
 /// The highest level that this binary supports.
 pub const NEWEST: u32 = FIRST_VERSIONS.len() as u32;
 
 /// The first (major, minor) version of each level, starting with level 1.
-const FIRST_VERSIONS: [(u32, u32); 8] = [(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (0, 6), (0, 7), (0, 8)];
+const FIRST_VERSIONS: [(u32, u32); 9] =
+    [(0, 1), (0, 2), (0, 3), (0, 4), (0, 5), (0, 6), (0, 7), (0, 8), (0, 9)];
 
 /// The highest known level that `version` supports. An unreadable version supports level 1.
 pub fn supported_by(version: &str) -> u32 {
@@ -235,22 +239,22 @@ mod tests {
     fn below_the_floor_only_membership_may_change() {
         let mut state = ClusterState::default();
         apply(&mut state, Action::InitCluster { cluster_id: 1, timing: Default::default() }).unwrap();
-        apply(&mut state, Action::RaiseFeatureLevel { level: 6 }).unwrap();
-        apply(&mut state, register(1, "0.8.0")).unwrap();
-        apply(&mut state, register(2, "0.6.0")).unwrap();
+        apply(&mut state, Action::RaiseFeatureLevel { level: 7 }).unwrap();
+        apply(&mut state, register(1, "0.9.0")).unwrap();
+        apply(&mut state, register(2, "0.7.0")).unwrap();
         let change = Action::ChangeSettings(Vec::new());
 
         assert_eq!(
             state.check_floor(&change).unwrap_err().to_string(),
-            "the cluster accepts no changes, because old versions on node-2 keep it at feature level 6; \
-             a running cluster upgrades only from nodectl 0.7: upgrade to 0.7 first, or install this version \
+            "the cluster accepts no changes, because old versions on node-2 keep it at feature level 7; \
+             a running cluster upgrades only from nodectl 0.8: upgrade to 0.8 first, or install this version \
              everywhere and restart all nodes together; remove a lost node with `nodectl node rm`"
         );
-        assert!(state.check_floor(&register(2, "0.7.0").followed_by(Some(change.clone()))).is_err());
-        assert_eq!(state.check_floor(&register(2, "0.7.0")), Ok(()));
+        assert!(state.check_floor(&register(2, "0.8.0").followed_by(Some(change.clone()))).is_err());
+        assert_eq!(state.check_floor(&register(2, "0.8.0")), Ok(()));
 
-        apply(&mut state, register(2, "0.7.0")).unwrap();
-        apply(&mut state, Action::RaiseFeatureLevel { level: 7 }).unwrap();
+        apply(&mut state, register(2, "0.8.0")).unwrap();
+        apply(&mut state, Action::RaiseFeatureLevel { level: 8 }).unwrap();
         assert_eq!(state.check_floor(&change), Ok(()));
     }
 
