@@ -5,7 +5,7 @@ use super::keyring::armour;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::ingress::certificates::Certificate;
 use nodectl_model::time::Timestamp;
-use rustls::crypto::ring::sign::any_supported_type;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::net::IpAddr;

@@ -59,7 +59,7 @@ impl WebIssuer {
         let chain =
             vec![authority.issue_for_hosts(&key, names, clock::now())?, authority.certificate().clone()];
         let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
-        Ok(CertifiedKey::new(chain, rustls::crypto::ring::sign::any_supported_type(&key)?))
+        Ok(CertifiedKey::new(chain, rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)?))
     }
 }
 

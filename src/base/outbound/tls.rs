@@ -25,9 +25,8 @@ pub fn parse_certificates(pem: &str) -> Vec<CertificateDer<'static>> {
 }
 
 /// The cryptography of every TLS connection.
-#[expect(deprecated, reason = "the post-quantum provider needs aws-lc, a large C library beside ring")]
 pub fn provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    rustls::crypto::aws_lc_rs::default_provider()
 }
 
 /// Trusts the system's CAs and the certificates in `ca_pem`.
@@ -38,7 +37,7 @@ pub fn client_config(ca_pem: &str) -> ClientConfig {
 pub(super) fn config_with(verifier: Verifier) -> ClientConfig {
     ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_safe_default_protocol_versions()
-        .expect("ring supports the default TLS versions")
+        .expect("aws-lc supports the default TLS versions")
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth()

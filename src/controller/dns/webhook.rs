@@ -2,10 +2,10 @@
 
 use super::client::{Change, Value};
 use super::{Credentials, Error, http};
+use aws_lc_rs::hmac;
 use data_encoding::BASE64;
 use nodectl_base::clock;
 use reqwest::Url;
-use ring::hmac;
 use serde_json::json;
 use std::collections::BTreeSet;
 use zeroize::Zeroizing;

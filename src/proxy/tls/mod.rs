@@ -8,7 +8,7 @@ pub use resolver::CertificateResolver;
 
 use nodectl_base::outbound::tls::provider;
 use rustls::ServerConfig;
-use rustls::crypto::ring::Ticketer;
+use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::server::ServerSessionMemoryCache;
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@ use nodectl_base::clock;
 use nodectl_model::edge::{Challenge, EdgeCertificate, EdgeConfig, wildcard_for};
 use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::certificate_set::{CertificateChanges, CertificateId, ServedCertificate};
-use rustls::crypto::ring::sign::any_supported_type;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;

@@ -4,7 +4,7 @@
 use imbl::{OrdMap, OrdSet};
 use nodectl_model::edge::EdgeCertificate;
 use nodectl_model::ingress::certificate_set::{CertificateId, ServedCertificate};
-use rustls::crypto::ring::sign::any_supported_type;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;

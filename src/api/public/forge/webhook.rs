@@ -3,6 +3,7 @@
 
 use crate::http::header_text;
 use crate::{Api, Fault};
+use aws_lc_rs::hmac;
 use futures_util::StreamExt;
 use http::request::Parts;
 use http::{HeaderName, Method, Response, StatusCode};
@@ -12,7 +13,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
-use ring::hmac;
 use std::time::Duration;
 use tonic::body::Body;
 
