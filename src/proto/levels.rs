@@ -135,7 +135,7 @@ mod tests {
     use crate::v1;
     use std::collections::BTreeSet;
 
-    const RELEASE_0_7: &[u8] = include_bytes!("../../tests/fixtures/release-0.7/descriptors.bin");
+    const RELEASE_0_8: &[u8] = include_bytes!("../../tests/fixtures/release-0.8/descriptors.bin");
 
     fn schema(descriptors: &[u8]) -> Schema {
         Schema::new(&FileDescriptorSet::decode(descriptors).unwrap())
@@ -168,21 +168,21 @@ mod tests {
     fn replicated_fields_added_after_the_previous_release_need_a_higher_level() {
         let current = schema(crate::DESCRIPTORS);
 
-        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_7), 7), [""; 0], "needs `// since level 8`");
+        assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_8), 8), [""; 0], "needs `// since level 9`");
     }
 
     #[test]
     fn a_new_field_at_a_released_level_and_a_changed_level_are_reported() {
-        let mut changed = schema(RELEASE_0_7);
+        let mut changed = schema(RELEASE_0_8);
         let fields = changed.messages.get_mut(".nodectl.v1.Command").unwrap();
-        fields.get_mut(&4).unwrap().level = 8;
-        for (number, level) in [(901, 1), (902, 7), (903, 8)] {
+        fields.get_mut(&4).unwrap().level = 9;
+        for (number, level) in [(901, 1), (902, 8), (903, 9)] {
             fields.insert(number, Member { name: format!("level_{level}"), level, type_name: String::new() });
         }
 
-        let wrong = wrongly_gated(&changed, &schema(RELEASE_0_7), 7);
+        let wrong = wrongly_gated(&changed, &schema(RELEASE_0_8), 8);
 
-        assert_eq!(wrong, ["Command.audit_entries", "level_1", "level_7"]);
+        assert_eq!(wrong, ["Command.audit_entries", "level_1", "level_8"]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use tonic::Status;
 const SHA256: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
 fn cluster() -> Node {
-    cluster_at_level(7)
+    cluster_at_level(8)
 }
 
 fn cluster_at_level(feature_level: u32) -> Node {
@@ -66,11 +66,11 @@ fn refused_binary_is_sent_once_and_restarts_no_node() {
 
 #[test]
 fn cluster_older_than_the_previous_release_is_refused_with_the_way() {
-    let node = cluster_at_level(6);
+    let node = cluster_at_level(7);
 
     let run = upgrade(&node);
     assert_eq!(run.code, Some(1));
-    assert!(run.stderr.contains("upgrade to 0.7 first"), "{}", run.stderr);
+    assert!(run.stderr.contains("upgrade to 0.8 first"), "{}", run.stderr);
     assert!(run.stderr.contains("all nodes"), "{}", run.stderr);
     assert!(node.scripts.upload_binary.requests().is_empty());
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 #[tokio::test]
 async fn dead_node_is_removed_at_every_level_below_the_floor() {
-    for level in 1..=6 {
+    for level in 1..=7 {
         let world = World::new().await;
         let dead = NodeId(2);
         let name = NodeName::new("dead").unwrap();

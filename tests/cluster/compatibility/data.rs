@@ -1,6 +1,6 @@
 //! Commands, data directories, snapshots and backups that released versions wrote still open whole.
 
-use super::{RELEASES, Release, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7};
+use super::{RELEASES, Release, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8};
 use nodectl_controller::history;
 use nodectl_controller::vault;
 use nodectl_model::command::{Action, Command};
@@ -35,7 +35,8 @@ fn last_command(release: Release) -> Command {
 fn every_command_decodes_and_encodes_to_the_same_bytes() {
     let mut kinds = HashSet::new();
     // The number of kinds up to and including each release.
-    let kind_counts = [(V0_1, 36), (V0_2, 44), (V0_3, 47), (V0_4, 48), (V0_5, 49), (V0_6, 50), (V0_7, 50)];
+    let kind_counts =
+        [(V0_1, 36), (V0_2, 44), (V0_3, 47), (V0_4, 48), (V0_5, 49), (V0_6, 50), (V0_7, 50), (V0_8, 50)];
     for (release, kind_count) in kind_counts {
         let bytes = fs::read(release.fixture("commands.bin")).unwrap();
         let mut rest = &bytes[..];
@@ -54,13 +55,14 @@ fn every_command_decodes_and_encodes_to_the_same_bytes() {
 
 #[test]
 fn the_wal_replays_to_the_state_in_the_backup() {
-    for (release, app_count) in [(V0_1, 3), (V0_2, 4), (V0_3, 4), (V0_4, 5), (V0_5, 4), (V0_6, 3), (V0_7, 10)]
+    for (release, app_count) in
+        [(V0_1, 3), (V0_2, 4), (V0_3, 4), (V0_4, 5), (V0_5, 4), (V0_6, 3), (V0_7, 10), (V0_8, 15)]
     {
         let directory = release.unpack();
         let state = nodectl_raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
 
         let mut expected = backed_up(directory.path()).state;
-        if matches!(release.feature_level, 2..=4 | 6..=7) {
+        if matches!(release.feature_level, 2..=4 | 6..=8) {
             // The log has one more command: the audit entry of the backup itself. 0.5 was killed before that.
             let _ = expected.apply(expected.index + 1, &last_command(release));
         }

@@ -1,7 +1,7 @@
-//! A cluster below feature level 7 is not upgraded live, and accepts no change until all its nodes run this version.
+//! A cluster below feature level 8 is not upgraded live, and accepts no change until all its nodes run this version.
 
 use super::running::{mount_store, start, stopped, take_turn};
-use super::{Release, V0_1, V0_6, is_level_raised, wait_for_new_level};
+use super::{Release, V0_1, V0_7, is_level_raised, wait_for_new_level};
 use crate::harness::{BINARY, Node, on_own_network, text, wait_for};
 use crate::stage::SOON;
 use std::fs::{self, File};
@@ -15,8 +15,8 @@ fn a_server_of_0_1_serves_only_reads_until_its_lost_worker_is_removed() {
 }
 
 #[test]
-fn a_server_of_0_6_serves_only_reads_until_its_lost_worker_is_removed() {
-    remove_lost_worker(V0_6);
+fn a_server_of_0_7_serves_only_reads_until_its_lost_worker_is_removed() {
+    remove_lost_worker(V0_7);
 }
 
 fn remove_lost_worker(release: Release) {
@@ -42,23 +42,23 @@ fn remove_lost_worker(release: Release) {
 }
 
 #[test]
-fn a_test_run_fails_on_a_server_and_a_worker_of_0_6_and_a_restart_of_both_succeeds() {
-    let _turn = take_turn(V0_6);
+fn a_test_run_fails_on_a_server_and_a_worker_of_0_7_and_a_restart_of_both_succeeds() {
+    let _turn = take_turn(V0_7);
     on_own_network(|| {
-        let directory = V0_6.unpack();
+        let directory = V0_7.unpack();
         let _store = mount_store(directory.path());
         let mut server = stopped(&directory.path().join("server"));
         let mut worker = stopped(&directory.path().join("worker"));
 
-        // A server that runs 0.7 fails too, because the worker keeps the cluster's level down.
-        for replaced_version in ["0.6.0", "0.7.0"] {
+        // A server that runs 0.8 fails too, because the worker keeps the cluster's level down.
+        for replaced_version in ["0.7.0", "0.8.0"] {
             assert_test_run_fails(&server, replaced_version);
             let state = nodectl_raft::examine(&server.data.join("raft")).unwrap().view.state;
-            assert_eq!(state.feature_level, 6);
+            assert_eq!(state.feature_level, 7);
         }
 
         server.start_by(&["node", "run"]);
-        assert_test_run_fails(&worker, "0.6.0");
+        assert_test_run_fails(&worker, "0.7.0");
         assert_refuses_changes(&server);
 
         worker.start_by(&["node", "run"]);
@@ -109,6 +109,6 @@ pub(super) fn assert_accepts_changes(server: &Node) {
 }
 
 fn assert_names_the_way(error: &str) {
-    assert!(error.contains("upgrade to 0.7 first"), "{error}");
+    assert!(error.contains("upgrade to 0.8 first"), "{error}");
     assert!(error.contains("restart all nodes together"), "{error}");
 }

@@ -1,6 +1,6 @@
 //! The gRPC API, flags, JSON fields and metrics of the previous release may only gain entries.
 
-use super::{PREVIOUS, deploy_shop};
+use super::{PREVIOUS, Release, deploy_shop};
 use crate::harness::{BINARY, Node, get, on_own_network, text};
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
@@ -8,10 +8,10 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 
-fn assert_keeps(baseline: &str, current: &BTreeSet<String>) {
-    let released = fs::read_to_string(PREVIOUS.fixture(baseline)).unwrap();
+fn assert_keeps(release: Release, baseline: &str, current: &BTreeSet<String>) {
+    let released = fs::read_to_string(release.fixture(baseline)).unwrap();
     let missing: Vec<&str> = released.lines().filter(|line| !current.contains(*line)).collect();
-    assert!(missing.is_empty(), "in {baseline} of {}, but gone: {missing:#?}", PREVIOUS.version);
+    assert!(missing.is_empty(), "in {baseline} of {}, but gone: {missing:#?}", release.version);
 }
 
 /// A field, an enum value or a method.
@@ -128,13 +128,13 @@ fn json_fields_are_only_added() {
             }
         }
     }
-    assert_keeps("json-fields.txt", &fields);
+    assert_keeps(PREVIOUS, "json-fields.txt", &fields);
 }
 
-/// Checks the JSON of the commands that have no golden file. `server` runs on the data of the previous release.
+/// Checks the JSON of the commands that have no golden file. `server` runs on the data of `release`.
 #[cfg(target_arch = "x86_64")]
-pub(super) fn assert_keeps_json_output(server: &Node) {
-    let released = fs::read_to_string(PREVIOUS.fixture("json-output.txt")).unwrap();
+pub(super) fn assert_keeps_json_output(release: Release, server: &Node) {
+    let released = fs::read_to_string(release.fixture("json-output.txt")).unwrap();
     let commands: BTreeSet<&str> = released.lines().map(|line| line.rsplit_once(' ').unwrap().0).collect();
 
     let mut fields = BTreeSet::new();
@@ -146,7 +146,7 @@ pub(super) fn assert_keeps_json_output(server: &Node) {
         );
     }
 
-    assert_keeps("json-output.txt", &fields);
+    assert_keeps(release, "json-output.txt", &fields);
 }
 
 #[test]
@@ -162,6 +162,6 @@ fn metrics_and_labels_are_only_added() {
             let labels = line.split(['{', ',']).filter_map(|pair| pair.split_once('='));
             metrics.extend(labels.map(|(label, _)| format!("{name} {label}")));
         }
-        assert_keeps("metrics.txt", &metrics);
+        assert_keeps(PREVIOUS, "metrics.txt", &metrics);
     });
 }

@@ -28,8 +28,9 @@ const V0_4: Release = Release { version: "0.4", feature_level: 4 };
 const V0_5: Release = Release { version: "0.5", feature_level: 5 };
 const V0_6: Release = Release { version: "0.6", feature_level: 6 };
 const V0_7: Release = Release { version: "0.7", feature_level: 7 };
-const RELEASES: [Release; 7] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7];
-const PREVIOUS: Release = V0_7;
+const V0_8: Release = Release { version: "0.8", feature_level: 8 };
+const RELEASES: [Release; 8] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8];
+const PREVIOUS: Release = V0_8;
 
 impl Release {
     fn fixture(self, name: &str) -> PathBuf {
@@ -53,7 +54,7 @@ fn deploy_shop(node: &Node) {
 }
 
 fn is_level_raised(node: &Node) -> bool {
-    node.ok(&["events", "-A"]).contains("feature level raised to 8")
+    node.ok(&["events", "-A"]).contains("feature level raised to 9")
 }
 
 fn wait_for_new_level(node: &Node) {

@@ -3,10 +3,11 @@
 use super::floor::{assert_accepts_changes, assert_refuses_changes};
 use super::interfaces::assert_keeps_json_output;
 use super::{
-    RELEASES, Release, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, is_level_raised, wait_for_new_level,
+    RELEASES, Release, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, is_level_raised, wait_for_new_level,
 };
 use crate::harness::{BINARY, Disk, HTTP, Node, get, on_own_network, wait_for};
 use crate::stage::SOON;
+use sha2::{Digest, Sha256};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,6 +16,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// A few seconds after the last command in the log of 0.7.
 const RECORDED_0_7_AT_S: i64 = 1_799_140_260;
+/// The same for 0.8.
+const RECORDED_0_8_AT_S: i64 = 1_799_478_028;
 
 #[test]
 fn nodes_of_0_1_start_and_changes_wait_for_all_of_them() {
@@ -202,6 +205,7 @@ fn trial_directory_of_0_6_serves_its_site() {
 /// The nodes run on the day of the recording, because the trash keeps a layer for only a week.
 #[test]
 fn nodes_of_0_7_start_with_their_kept_layer_disk_hold_and_secret_variable() {
+    let _turn = take_turn(V0_7);
     on_own_network(|| {
         let directory = V0_7.unpack();
         let _store = mount_store(directory.path());
@@ -232,7 +236,7 @@ fn nodes_of_0_7_start_with_their_kept_layer_disk_hold_and_secret_variable() {
             is_held.then_some(()).ok_or_else(|| instance.to_string())
         });
 
-        assert_keeps_json_output(&server);
+        assert_keeps_json_output(V0_7, &server);
         assert_template_keeps_its_values(&server, directory.path());
         assert_exports_change_nothing(&server, &["db", "shop", "wiki", "jobs"]);
 
@@ -258,6 +262,45 @@ fn a_store_of_0_7_restores_its_cluster_images_and_volumes() {
     });
 }
 
+/// The nodes run on the day of the recording, because a restore point lasts only a week.
+#[test]
+fn nodes_of_0_8_finish_their_running_deploy_and_keep_the_restore_point_and_the_split_layer() {
+    let _turn = take_turn(V0_8);
+    on_own_network(|| {
+        let directory = V0_8.unpack();
+        let _store = mount_store(directory.path());
+        let binary = binary_with_clock_at(RECORDED_0_8_AT_S, directory.path());
+
+        let server = start_with(&binary, &directory.path().join("server"));
+        assert!(!is_level_raised(&server));
+        let worker = start_with(&binary, &directory.path().join("worker"));
+        wait_for_new_level(&server);
+
+        server.ok(&["operation", "watch", "3be5271580cf"]);
+        wait_for_body("crm-web.localhost", "ok\n");
+        let environment = environment_among(&[&server, &worker], "crm-web");
+        assert!(environment.contains("MODE=recorded\0"), "{environment}");
+        assert!(environment.contains("CRM_PASSWORD=fixture-crm-password\0"), "{environment}");
+
+        assert_database_is_intact(&server, &worker);
+        wait_for_body("shop.test", "ok\n");
+        assert_records_of_0_8_are_intact(&server);
+        assert_keeps_json_output(V0_8, &server);
+        assert_split_layer_is_saved_whole(&server, directory.path());
+        assert_exports_change_nothing(&server, &["db", "shop", "ledger", "linked"]);
+
+        server.ok(&["deploy", "--template", "fixtures/notes", "--project-name", "diary"]);
+        let history = server.json(&["releases", "-a", "diary-web"]);
+        assert_eq!(history["releases"].as_array().unwrap().len(), 1, "{history}");
+
+        // The point's backup is in the built-in store, on the worker.
+        server.ok(&["rollback", "ledger", "--with-data", "--yes"]);
+        let rows = directory.path().join("rows");
+        server.ok(&["app", "cp", "ledger:/data/rows", rows.to_str().unwrap()]);
+        assert_eq!(fs::read_to_string(rows).unwrap(), "before the migration\n");
+    });
+}
+
 #[test]
 fn the_backup_of_every_release_restores_a_cluster_that_accepts_changes() {
     for release in RELEASES {
@@ -279,8 +322,11 @@ fn the_backup_of_every_release_restores_a_cluster_that_accepts_changes() {
 pub(super) fn take_turn(release: Release) -> MutexGuard<'static, ()> {
     static TURNS: [Mutex<()>; RELEASES.len()] = [const { Mutex::new(()) }; RELEASES.len()];
 
-    // The cluster of 0.3 is that of 0.2, upgraded.
-    let first_level = if release.feature_level == 3 { 2 } else { release.feature_level };
+    // The clusters of 0.3 and 0.8 are those of the release before, upgraded.
+    let first_level = match release.feature_level {
+        level @ (3 | 8) => level - 1,
+        level => level,
+    };
     TURNS[first_level as usize - 1].lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -319,11 +365,16 @@ fn assert_template_keeps_its_values(server: &Node, fixture: &Path) {
 
 /// The variables of a container of `app` on `server`, each with a final NUL.
 fn environment_of(server: &Node, app: &str) -> String {
+    environment_among(&[server], app)
+}
+
+/// As [`environment_of`], for a container on any of `nodes`. The first one is a server.
+fn environment_among(nodes: &[&Node], app: &str) -> String {
     wait_for("the app's container", SOON, || {
-        let pids = server.processes().into_keys();
+        let pids = nodes.iter().flat_map(|node| node.processes().into_keys());
         pids.filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/environ")).ok())
             .find(|environment| environment.contains(&format!("NODECTL_APP={app}\0")))
-            .ok_or_else(|| server.ok(&["status", app]))
+            .ok_or_else(|| nodes[0].ok(&["status", app]))
     })
 }
 
@@ -342,6 +393,20 @@ fn assert_layer_is_exported(server: &Node, fixture: &Path) {
     tar::Archive::new(File::open(archive).unwrap()).unpack(&files).unwrap();
     assert_eq!(fs::read_to_string(files.join("app/uploads/photo.txt")).unwrap(), "photo\n");
     assert_eq!(fs::read_to_string(files.join("var/lib/media/index")).unwrap(), "first\n");
+}
+
+/// The layer of `assets-staging` that 0.8 stored without its unchanged files still has its digest.
+fn assert_split_layer_is_saved_whole(server: &Node, fixture: &Path) {
+    const LAYER: &str = "20161bd08bb3c96de1e87ead029397fa31ee2e2c129915e3cf6fc28e0d223289";
+    assert!(server.data.join(format!("images/layers/{LAYER}.split")).exists());
+    let archive = fixture.join("assets.tar");
+
+    server.ok(&["image", "save", "assets-staging:nodectl-build", "-o", archive.to_str().unwrap()]);
+
+    let image = fixture.join("assets");
+    tar::Archive::new(File::open(archive).unwrap()).unpack(&image).unwrap();
+    let layer = fs::read(image.join("blobs/sha256").join(LAYER)).unwrap();
+    assert_eq!(hex::encode(Sha256::digest(layer)), LAYER);
 }
 
 /// A deploy of `site` replaces only the file that changed in the source.
@@ -450,4 +515,22 @@ fn assert_features_of_0_2_are_intact(server: &Node) {
         let output = server.ok(&command.split(' ').collect::<Vec<_>>());
         assert!(output.contains(expected), "`{command}` lacks {expected}: {output}");
     }
+}
+
+fn assert_records_of_0_8_are_intact(server: &Node) {
+    for (command, expected) in [
+        ("user ls --tenant billing", "owner of billing, deployer of billing/api"),
+        ("ingress block ls -a shop", "203.0.113.0/24"),
+        ("config get SMTP_PASSWORD -a assets-staging", "fixture-password"),
+        ("git repo ls", "9b4ebc3729e5"),
+        ("backups show", "built-in"),
+        // In the earlier store.
+        ("backups ls db/data", "01f40fb0"),
+    ] {
+        let output = server.ok(&command.split(' ').collect::<Vec<_>>());
+        assert!(output.contains(expected), "`{command}` lacks {expected}: {output}");
+    }
+
+    // Maintenance mode.
+    assert_eq!(get("wiki.localhost", "/").unwrap().status, 503);
 }
