@@ -354,20 +354,6 @@ pub struct Report {
     pub observed: Observed,
 }
 
-impl Action {
-    /// Records a node's reports, without the fields that `feature_level` would refuse.
-    pub fn observe(node: NodeId, mut reports: Vec<Report>, feature_level: u32) -> Self {
-        if feature_level < crate::cluster::features::LEVEL_8 {
-            for layer in reports.iter_mut().flat_map(|report| &mut report.observed.kept_layers) {
-                layer.files.temporary_bytes = 0;
-                layer.files.other_bytes = 0;
-                layer.files.was_paused = false;
-            }
-        }
-        Action::Observe { node, reports }
-    }
-}
-
 /// The image that a name refers to in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageRecord {

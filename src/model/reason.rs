@@ -4,8 +4,6 @@
 //! [`Reasons::decode`] is the one place that reads it. The wire carries reasons only where the decoder would not find
 //! them, so a message may be reworded, but the decoder's words never change.
 
-use crate::command::{Action, ChangeKind};
-use crate::instance::{Exit, Observed};
 use std::fmt;
 use std::ops::Deref;
 
@@ -129,10 +127,6 @@ impl Message {
     pub fn reworded(&self, text: impl Into<String>) -> Self {
         Self { text: text.into(), reasons: self.reasons }
     }
-
-    fn reduce_to_text(&mut self, topic: Topic) {
-        self.reasons = Reasons::decode(topic, &self.text);
-    }
 }
 
 impl Reasons {
@@ -204,42 +198,6 @@ impl Reasons {
         Self {
             bits: found.iter().map(|&(reason, applies)| u64::from(applies) << reason as u32).sum(),
             only_port: ports.first().copied().filter(|_| ports.len() == 1),
-        }
-    }
-}
-
-impl Observed {
-    /// Leaves the reasons that a cluster below level 8 derives from the texts.
-    pub fn reduce_reasons_to_text(&mut self) {
-        self.message.reduce_to_text(Topic::Health);
-        if let Some(Exit::Unhealthy(message)) = &mut self.last_exit {
-            message.reduce_to_text(Topic::Health);
-        }
-    }
-}
-
-impl Action {
-    /// Leaves the reasons that a cluster below level 8 derives from the texts. It would refuse any others.
-    pub fn reduce_reasons_to_text(&mut self) {
-        match self {
-            Action::Observe { reports, .. } => {
-                reports.iter_mut().for_each(|report| report.observed.reduce_reasons_to_text());
-            }
-            Action::Apply { changes, .. } => {
-                for change in changes {
-                    match &mut change.kind {
-                        ChangeKind::Place { reason, .. }
-                        | ChangeKind::Stop { reason, .. }
-                        | ChangeKind::Evict { reason, .. } => reason.reduce_to_text(Topic::Cause),
-                        ChangeKind::EndDeployment { message, .. }
-                        | ChangeKind::Warn { warning: message, .. } => {
-                            message.reduce_to_text(Topic::Deployment);
-                        }
-                        _ => {}
-                    }
-                }
-            }
-            _ => {}
         }
     }
 }

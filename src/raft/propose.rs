@@ -141,13 +141,10 @@ impl Handle {
         Ok(outcome.into_result()?)
     }
 
-    fn encode(&self, call: &PendingCall<'_>, mut command: Command) -> Result<Encoded, ProposeError> {
+    fn encode(&self, call: &PendingCall<'_>, command: Command) -> Result<Encoded, ProposeError> {
         let view = self.shared_view();
         view.state.check_floor(&command.action).map_err(ProposeError::FeatureLevel)?;
         view.state.check_records(&command.action).map_err(Rejection::from)?;
-        if view.state.feature_level < features::LEVEL_8 {
-            command.action.reduce_reasons_to_text();
-        }
 
         let command = Encoded::new(&Command { call: Some(call.name), ..command });
         if command.len() > COMMAND_BYTES_MAX {

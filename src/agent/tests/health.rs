@@ -2,7 +2,6 @@
 
 use super::*;
 use nodectl_model::app::Health;
-use nodectl_model::reason::{Message, Reason};
 
 fn answer(story: &mut Story, answer: Answer) -> (bool, String, Vec<Action>) {
     story.see(Seen::Probed(answer));
@@ -134,18 +133,4 @@ fn only_timeouts_of_a_serving_instance_mark_it_busy() {
     let refused = Answer::Failed("refused".into());
     let seen = [&timeout, &timeout, &timeout, &refused, &timeout].map(&mut is_busy_after);
     assert_eq!(seen, [false, false, true, false, false]);
-}
-
-#[test]
-fn report_is_not_repeated_because_an_older_cluster_stored_only_its_text() {
-    let mut story = Story::serving();
-    story.bring_up();
-    story.see(Seen::Probed(Answer::Degraded(Message::new(Reason::PortClosed, "the port is shut"))));
-    let sent = story.observed();
-    let stored = Observed { message: "the port is shut".into(), ..sent.clone() };
-
-    let mut track = story.tracks[&ID].clone();
-    track.catch_up(&stored, Timestamp::default());
-
-    assert_eq!(track.observed().step, sent.step);
 }

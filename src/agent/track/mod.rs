@@ -249,10 +249,6 @@ impl Track {
         // Added as a report is sent, so they are no difference.
         current.portless_ip = observed.portless_ip;
         current.kept_layers.clone_from(&observed.kept_layers);
-        if current != *observed {
-            // Below level 8, the cluster has stored only the texts.
-            current.reduce_reasons_to_text();
-        }
         self.step = if current == *observed { observed.step } else { observed.step.saturating_add(1) };
     }
 

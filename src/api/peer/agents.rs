@@ -135,8 +135,7 @@ impl v1::agents_server::Agents for Api {
         let reports: Result<Vec<Report>, _> =
             request.into_inner().reports.into_iter().map(Report::try_from).collect();
         let reports = reports.map_err(|error| Fault::Invalid(error.to_string()))?;
-        let action = Action::observe(node, reports, self.store.view().state.feature_level);
-        self.store.propose("node", action).await.map_err(Fault::from)?;
+        self.store.propose("node", Action::Observe { node, reports }).await.map_err(Fault::from)?;
         Ok(Response::new(v1::Nothing {}))
     }
 

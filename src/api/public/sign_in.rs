@@ -6,7 +6,6 @@ use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::records::{ADMINISTRATOR_GROUPS, GROUP_ROLES, IDENTITY_PROVIDER};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
@@ -184,7 +183,6 @@ fn mapping_write(
         let app = (!mapping.app.is_empty()).then(|| target::app_name(&mapping.app)).transpose()?;
         let mut key = format!("{ROLES}{tenant}");
         if let Some(app) = &app {
-            state.require_level(LEVEL_8, "a group's role for one app")?;
             key = format!("{key}/{app}");
         }
 

@@ -111,7 +111,7 @@ async fn unblocking_names_the_entry_that_still_applies() {
 }
 
 #[tokio::test]
-async fn mistakes_and_older_nodes_are_refused() {
+async fn mistakes_are_refused() {
     let world = shop().await;
     for (app, network, reason) in [
         ("shop", "example.com", "is not an IP address"),
@@ -122,8 +122,5 @@ async fn mistakes_and_older_nodes_are_refused() {
         assert!(refusal.message().contains(reason), "{refusal}");
     }
 
-    world.store.change(|state| state.feature_level = 7);
-    assert!(block(&world, "", "203.0.113.7").await.unwrap_err().message().contains("needs feature level 8"));
-    assert!(set_maintenance(&world, true).await.unwrap_err().message().contains("needs feature level 8"));
     assert_eq!(world.store.state().controls(), Controls::default());
 }

@@ -5,7 +5,6 @@ use nodectl_model::app::{App, AppSpec};
 use nodectl_proto::UNDO_WARNING;
 use nodectl_proto::v1::{self, edits_client::EditsClient, rolled_app::What};
 use nodectl_scheduler::testing::key;
-use std::sync::Arc;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -418,14 +417,9 @@ fn reserved_mb(world: &World) -> u64 {
 
 /// Makes the releases look like those that version 0.4 stored.
 fn forget_memory_origins(world: &World) {
-    world.store.change(|state| {
-        for (id, release) in state.releases.clone() {
-            let mut release = Arc::unwrap_or_clone(release);
-            for process in Arc::make_mut(&mut release.spec).processes.values_mut() {
-                process.container.memory_origin = None;
-            }
-            release.hash = crate::content_hash(&release.image, &release.spec);
-            state.releases.insert(id, Arc::new(release));
+    world.rewrite_specs(|spec| {
+        for process in spec.processes.values_mut() {
+            process.container.memory_origin = None;
         }
     });
 }
@@ -463,9 +457,14 @@ async fn longer_grace_applies_with_the_first_changed_manifest_after_an_upgrade()
     const WORKER: &str = "app = 'shop'\n[process.worker]\n";
     let world = World::new().await;
     let grace = || spec(&world, "shop").processes.values().map(|it| it.stop.grace.as_secs()).sum::<u64>();
-    world.store.change(|state| state.feature_level = 7);
     world.deployed(WORKER).await;
-    world.store.change(|state| state.feature_level = 8);
+    // As version 0.7 stored it.
+    world.rewrite_specs(|spec| {
+        for process in spec.processes.values_mut() {
+            process.container.grace_origin = None;
+            process.stop.grace = std::time::Duration::from_secs(10);
+        }
+    });
 
     assert!(world.deploy(WORKER).await.unwrap().reused);
     world.settle();

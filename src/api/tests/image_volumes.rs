@@ -2,17 +2,10 @@
 
 use super::World;
 use nodectl_model::app::volume::layer_files::{DataPath, LayerFiles};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_proto::v1::{self, deploy_request::Source, edits_client::EditsClient};
 use nodectl_scheduler::testing::key;
 
 const SHOP: &str = "app = 'shop'\n[process.web]";
-
-async fn world() -> World {
-    let world = World::new().await;
-    world.store.change(|state| state.feature_level = LEVEL_8);
-    world
-}
 
 /// Makes `shop:latest` an image with `VOLUME /data`.
 fn declare_volume(world: &World) {
@@ -52,7 +45,7 @@ async fn assert_changes_nothing(world: &World, request: v1::DeployRequest) {
 #[tokio::test]
 async fn volume_of_a_new_app_agrees_with_its_manifest_its_image_and_its_export() {
     for first in [manifest(SHOP), image()] {
-        let world = world().await;
+        let world = World::new().await;
         declare_volume(&world);
         let notes = world.apps().deploy(first).await.unwrap().into_inner().notes;
         assert!(notes.contains(&"web: volume anon-data at /data (the image's VOLUME)".into()), "{notes:?}");
@@ -70,7 +63,7 @@ async fn volume_of_a_new_app_agrees_with_its_manifest_its_image_and_its_export()
 
 #[tokio::test]
 async fn volume_and_its_edits_outlast_the_manifest() {
-    let world = world().await;
+    let world = World::new().await;
     declare_volume(&world);
     world.deployed(SHOP).await;
     for setting in [
@@ -86,7 +79,7 @@ async fn volume_and_its_edits_outlast_the_manifest() {
 #[tokio::test]
 async fn repeated_flags_change_nothing() {
     for flags in [&["up:/up"][..], &["up:/up", "data:/data"], &["data:/data", "up:/up"]] {
-        let world = world().await;
+        let world = World::new().await;
         declare_volume(&world);
         let volumes = flags.iter().map(ToString::to_string).collect();
         let request = v1::DeployRequest { volumes, ..manifest(SHOP) };
@@ -98,7 +91,7 @@ async fn repeated_flags_change_nothing() {
 
 #[tokio::test]
 async fn kept_volume_refuses_canaries_and_a_second_instance() {
-    let world = world().await;
+    let world = World::new().await;
     declare_volume(&world);
     world.deployed(SHOP).await;
     for (keys, part) in [("[deploy]\nstrategy = 'canary'", "disposable"), ("count = 2", "shared = true")] {
@@ -109,7 +102,7 @@ async fn kept_volume_refuses_canaries_and_a_second_instance() {
 
 #[tokio::test]
 async fn failed_scan_refuses_only_an_image_whose_volume_is_not_mounted() {
-    let world = world().await;
+    let world = World::new().await;
     world.deployed(SHOP).await;
     *world.host.fails_scans.lock().unwrap() = true;
     world.deployed(SHOP).await;
@@ -122,7 +115,7 @@ async fn failed_scan_refuses_only_an_image_whose_volume_is_not_mounted() {
 #[tokio::test]
 async fn existing_app_stays_as_it_is_until_it_has_written_data_there() {
     for (index, expected) in [(1, &["anon-data:/data"][..]), (3, &[])] {
-        let world = world().await;
+        let world = World::new().await;
         world.deployed(SHOP).await;
         declare_volume(&world);
         world.deployed(SHOP).await;

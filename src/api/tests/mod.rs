@@ -39,6 +39,7 @@ use super::{ApiListener, Authorizer, Deps, ServeError, serve, server_routes};
 use host::TestHost;
 use memory::Memory;
 use nodectl_base::background::Tasks;
+use nodectl_model::app::AppSpec;
 use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::command::{Action, Change, ChangeKind, ImageRecord, NodeFacts, Report};
 use nodectl_model::ids::*;
@@ -207,6 +208,18 @@ impl World {
 
         let reports = vec![Report { instance: instance.id, observed }];
         self.propose(Action::Observe { node: instance.node, reports });
+    }
+
+    /// Rewrites the spec of every release, to what an earlier version stored.
+    pub fn rewrite_specs(&self, rewrite: impl Fn(&mut AppSpec)) {
+        self.store.change(|state| {
+            for (id, release) in state.releases.clone() {
+                let mut release = Arc::unwrap_or_clone(release);
+                rewrite(Arc::make_mut(&mut release.spec));
+                release.hash = crate::content_hash(&release.image, &release.spec);
+                state.releases.insert(id, Arc::new(release));
+            }
+        });
     }
 
     /// Deploys a manifest and completes its rollout.

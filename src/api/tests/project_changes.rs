@@ -149,7 +149,7 @@ async fn unchanged_project_gets_its_record_without_an_operation() {
 }
 
 #[tokio::test]
-async fn large_plan_and_input_are_stored_at_level_8_and_refused_below() {
+async fn large_plan_and_input_are_stored() {
     let many_services = || {
         let mut services: Vec<_> =
             (0..1500).map(|number| service(&format!("service-number-{number}"), None)).collect();
@@ -164,13 +164,6 @@ async fn large_plan_and_input_are_stored_at_level_8_and_refused_below() {
 
     for (request, services) in [(many_services(), 1500), (long_manifests, 4)] {
         let world = World::new().await;
-        world.store.change(|state| state.feature_level = 7);
-        let refusal = start(&world, request.clone()).await.unwrap_err();
-        assert_eq!(refusal.code(), Code::FailedPrecondition);
-        assert!(refusal.message().contains("needs feature level 8"), "{refusal}");
-        assert!(world.store.state().settings_under("operation/").next().is_none());
-
-        world.store.change(|state| state.feature_level = 8);
         let id = start(&world, request).await.unwrap().id;
         let Plan::ProjectRollout(plan) = world.store.state().operation(&id).unwrap().plan else { panic!() };
         assert_eq!(plan.services.len(), services);

@@ -77,16 +77,13 @@ async fn an_edit_a_manifest_and_a_rollback_take_effect_with_their_command() {
 }
 
 #[tokio::test]
-async fn another_change_and_level_7_still_roll_out() {
-    for (level, rest) in [(8, "env.A = '1'"), (7, "")] {
-        let world = shop().await;
-        world.store.change(|state| state.feature_level = level);
-        world.deploy(&format!("{SHOP}\n{CLOSED_ROUTE}\n{rest}")).await.unwrap();
+async fn another_change_still_rolls_out() {
+    let world = shop().await;
+    world.deploy(&format!("{SHOP}\n{CLOSED_ROUTE}\nenv.A = '1'")).await.unwrap();
 
-        let state = world.store.state();
-        assert_eq!(state.deployments_of(&key("shop")).last().unwrap().stage, Stage::Preparing);
-        assert!(!is_closed(&world));
-    }
+    let state = world.store.state();
+    assert_eq!(state.deployments_of(&key("shop")).last().unwrap().stage, Stage::Preparing);
+    assert!(!is_closed(&world));
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! A second instance of a web process with a volume.
 
 use super::{World, node_facts};
-use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
+use nodectl_model::app::volume::Source;
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::ids::{NodeId, NodeName};
 use nodectl_proto::v1::{self, edits_client::EditsClient};
@@ -10,12 +10,6 @@ use tonic::Status;
 const UPLOADS: &str = "volumes = ['uploads:/up']";
 const SEPARATE: &str = "volumes = [{ name = 'uploads', path = '/up', shared = false }]";
 const SHARED: &str = "volumes = [{ name = 'uploads', path = '/up', shared = true }]";
-
-async fn world_at(level: u32) -> World {
-    let world = World::new().await;
-    world.store.change(|state| state.feature_level = level);
-    world
-}
 
 fn web(keys: &str) -> String {
     format!("app = 'shop'\n[process.web]\n{keys}")
@@ -30,7 +24,7 @@ async fn scale(world: &World, count: u32) -> Result<v1::ChangeReply, Status> {
 #[tokio::test]
 async fn scale_is_refused_until_one_of_the_printed_commands_has_run() {
     for (index, choice) in [(1, "shared = true"), (3, "shared = false")] {
-        let world = world_at(LEVEL_8).await;
+        let world = World::new().await;
         world.deployed(&web(UPLOADS)).await;
         let refusal = scale(&world, 2).await.unwrap_err();
         let setting = refusal.message().split('\'').nth(index).unwrap();
@@ -63,7 +57,7 @@ async fn deploy_is_refused_only_behind_an_http_route_and_without_a_choice() {
         (web("count = 2\nvolumes = ['anon-tmp:/tmp']"), false),
         (web("count = 2\nvolumes = [{ tmpfs = '1MB', path = '/up' }]"), false),
     ] {
-        let refusal = world_at(LEVEL_8).await.deploy(&manifest).await.err();
+        let refusal = World::new().await.deploy(&manifest).await.err();
         let names_choice = refusal.as_ref().map(|it| it.message().contains("shared = false"));
         assert_eq!(names_choice, is_refused.then_some(true), "{manifest}: {refusal:?}");
     }
@@ -71,7 +65,7 @@ async fn deploy_is_refused_only_behind_an_http_route_and_without_a_choice() {
 
 #[tokio::test]
 async fn new_volume_of_a_scaled_process_is_refused() {
-    let world = world_at(LEVEL_8).await;
+    let world = World::new().await;
     world.deployed(&web("")).await;
     scale(&world, 3).await.unwrap();
     let refusal = world.deploy(&web("volumes = ['rows:/var/lib/mysql']")).await.unwrap_err();
@@ -86,14 +80,18 @@ async fn new_volume_of_a_scaled_process_is_refused() {
 
 #[tokio::test]
 async fn app_with_several_instances_from_before_the_upgrade_keeps_deploying_and_scaling() {
-    let world = world_at(LEVEL_7).await;
-    let manifest = web(&format!("count = 2\n{UPLOADS}"));
-    world.deployed(&manifest).await;
-    let stated = world.deploy(&web(&format!("count = 2\n{SEPARATE}"))).await.unwrap();
-    assert!(stated.reused, "level 7 cannot store the choice");
-    world.settle();
+    let world = World::new().await;
+    world.deployed(&web(&format!("count = 2\n{SEPARATE}"))).await;
+    // Version 0.7 stored no choice.
+    world.rewrite_specs(|spec| {
+        for mount in spec.processes.values_mut().flat_map(|process| &mut process.mounts) {
+            if let Source::Volume { is_separate, .. } = &mut mount.source {
+                *is_separate = false;
+            }
+        }
+    });
 
-    world.store.change(|state| state.feature_level = LEVEL_8);
+    let manifest = web(&format!("count = 2\n{UPLOADS}"));
     assert!(world.deploy(&manifest).await.unwrap().reused);
     world.settle();
     world.deployed(&format!("{manifest}\nenv.A = '1'")).await;
@@ -102,7 +100,7 @@ async fn app_with_several_instances_from_before_the_upgrade_keeps_deploying_and_
 
 #[tokio::test]
 async fn rollback_to_a_release_without_a_choice_is_not_refused() {
-    let world = world_at(LEVEL_8).await;
+    let world = World::new().await;
     world.deployed(&web(UPLOADS)).await;
     world.deployed(&web(SEPARATE)).await;
     scale(&world, 2).await.unwrap();
@@ -132,7 +130,6 @@ async fn deploy_names_the_standby_setting_if_all_instances_depend_on_one_machine
                 ..node_facts()
             }));
         }
-        world.store.change(|state| state.feature_level = LEVEL_8);
         let notes = world.deploy(&web(&keys)).await.unwrap().notes;
         assert_eq!(notes.iter().any(|it| it.contains("standby = true")), is_noted, "{keys}: {notes:?}");
     }

@@ -1,9 +1,9 @@
 //! The deploy from which an app's tasks mount its volumes.
 
 use super::World;
-use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_proto::v1::{self, edits_client::EditsClient};
 use nodectl_scheduler::testing::key;
+use std::sync::Arc;
 
 const SHOP: &str =
     "app = 'shop'\n[process.web]\nvolumes = ['data:/data']\n[[job]]\nname = 'j'\ncommand = 'x'";
@@ -24,9 +24,13 @@ async fn set(world: &World, setting: &str) {
 #[tokio::test]
 async fn older_release_keeps_its_behaviour_until_a_deploy_which_restarts_nothing() {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = LEVEL_7);
     world.deployed(SHOP).await;
-    world.store.change(|state| state.feature_level = LEVEL_8);
+    // As version 0.7 stored it.
+    world.rewrite_specs(|spec| {
+        let metadata = Arc::make_mut(&mut spec.metadata);
+        metadata.tasks_mount_volumes = false;
+        metadata.job_processes.clear();
+    });
     assert_eq!(serving(&world), (1, false));
 
     set(&world, "env.MODE=a").await;

@@ -49,11 +49,6 @@ impl Mirror {
         Ok(Self { cache, key, entry: Some(entry), index, is_consistent: true })
     }
 
-    /// Makes the next build store whole layers, which is all that the image store of 0.7 can read.
-    pub fn share_nothing(&mut self) {
-        self.index.built_layers.clear();
-    }
-
     pub fn directory(&self) -> PathBuf {
         self.index.root.clone()
     }

@@ -188,7 +188,7 @@ fn accepted_options(command: &str) -> Accepts {
     }
 }
 
-/// The [`command_name`] in today's names. Stored messages, and those of a 0.7 server, have former ones.
+/// The [`command_name`] in today's names. Stored messages may have former ones.
 fn current_name(words: &[OsString]) -> Vec<String> {
     command_name(&crate::former::translate(words))
 }

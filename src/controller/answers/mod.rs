@@ -25,7 +25,6 @@ use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::front_page::FrontPage;
 use nodectl_model::app::{Deployment, Release};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Change, ChangeKind, Expect};
 use nodectl_model::ids::{AppKey, InstanceId, ProcessName};
 use nodectl_model::reason::{Message, Reason};
@@ -221,9 +220,7 @@ impl Examiner<'_> {
         pages: &[FrontPage],
     ) -> Trial {
         let state = &self.store.view().state;
-        if state.feature_level >= LEVEL_8 {
-            self.propose(deployment, ChangeKind::ExtendWatch { app: deployment.app.clone() }).await;
-        }
+        self.propose(deployment, ChangeKind::ExtendWatch { app: deployment.app.clone() }).await;
         evidence::try_previous(self.inspector, state, previous, process, pages).await
     }
 

@@ -8,7 +8,6 @@ use super::secret::build_secrets_key;
 use super::secret::database_url::database_in;
 use super::{App, AppSpec};
 use crate::ClusterState;
-use crate::cluster::features::LEVEL_8;
 use crate::cluster::records::BUILD_SECRETS;
 use crate::ids::{AppKey, AppName, ConfigSetName, TenantName};
 use crate::manifest::inherited::{Inherited, Reference};
@@ -82,17 +81,13 @@ impl ClusterState {
         let selected = manifest.variant.environment.clone();
         let inferred = self.app(key).and_then(|app| self.infer_environment(app, manifest));
         let remembered = self.app(key).and_then(|app| self.environment_of(app)).or(inferred.as_ref());
-        let is_recorded = self.feature_level >= LEVEL_8;
         if selected.is_empty() {
-            let outcome = without_selection(remembered, manifest, context);
-            return Ok(if is_recorded { outcome } else { Outcome::default() });
+            return Ok(without_selection(remembered, manifest, context));
         }
 
-        if is_recorded {
-            let mut renamed = self.renamed_apps(&key.tenant, &selected);
-            renamed.extend(context.renamed_apps.clone());
-            manifest.follow_renamed(&renamed);
-        }
+        let mut renamed = self.renamed_apps(&key.tenant, &selected);
+        renamed.extend(context.renamed_apps.clone());
+        manifest.follow_renamed(&renamed);
 
         // The client's `--app` replaces the name at the top level.
         let replaced_name = context.renamed_apps.iter().find(|(_, app)| *app == key.app.as_str());
@@ -106,14 +101,14 @@ impl ClusterState {
         let replacement = before.map(|before| describe_replacement(before, &selected));
         let inherited = inherited.into_iter().map(|(resource, _)| resource).collect();
         let environment = Environment { name: selected, original, production, inherited };
-        Ok(Outcome { environment: is_recorded.then_some(environment), replacement })
+        Ok(Outcome { environment: Some(environment), replacement })
     }
 
     /// The outcome of a deploy without a manifest, or of an edit.
     pub fn keep_environment(&self, key: &AppKey) -> Outcome {
         let environment = match self.app(key) {
             Some(app) => self.environment_of(app).cloned(),
-            None => (self.feature_level >= LEVEL_8).then(Environment::default),
+            None => Some(Environment::default()),
         };
         Outcome { environment, replacement: None }
     }

@@ -14,7 +14,6 @@ use super::{Store, Subject};
 use crate::ClusterState;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::cluster::condition::Kind;
-use crate::cluster::features::LEVEL_8;
 use crate::cluster::node::{Node, NodeStatus};
 use crate::cluster::settings::SettingChange;
 use crate::database::Database;
@@ -65,8 +64,7 @@ pub fn archive_path(path: &str, holder: NodeId) -> String {
 impl ClusterState {
     /// Whether the cluster has data to back up, and has never had a store.
     pub fn needs_built_in_store(&self) -> bool {
-        self.feature_level >= LEVEL_8
-            && self.setting(super::STORE_KEY).is_none()
+        self.setting(super::STORE_KEY).is_none()
             && !self.is_rehearsal()
             && self.volumes.keys().any(|key| self.wants_backups(key))
     }

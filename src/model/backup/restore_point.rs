@@ -9,7 +9,6 @@ use super::project::Volume;
 use crate::ClusterState;
 use crate::app::volume::VolumeKey;
 use crate::app::{AppSpec, Deployment, DeploymentStatus, Stage};
-use crate::cluster::features::LEVEL_8;
 use crate::cluster::node::NodeStatus;
 use crate::cluster::records::RESTORE_POINT;
 use crate::cluster::settings::SettingChange;
@@ -73,8 +72,6 @@ pub enum Missing {
     NoBackups,
     #[error("backups are off; an administrator turns them on with `nodectl backups set --store STORE`")]
     BackupsOff,
-    #[error("restore points need version 0.8 on every node")]
-    OldNodes,
     #[error("none was recorded at the time")]
     NotRecorded,
     #[error("its backups have expired, or are damaged")]
@@ -247,8 +244,6 @@ impl ClusterState {
             Some(if has_volumes { Missing::NoBackups } else { Missing::NoData })
         } else if self.backup_store().is_none_or(|store| !store.is_on) {
             Some(Missing::BackupsOff)
-        } else if self.feature_level < LEVEL_8 {
-            Some(Missing::OldNodes)
         } else {
             None
         }

@@ -10,7 +10,6 @@
 use super::{ACTIVE, FINISHED, Operation, RECORD_BYTES_MAX};
 use crate::ClusterState;
 use crate::app::secret::VALUE_BYTES_MAX;
-use crate::cluster::features::LEVEL_8;
 use crate::cluster::records::OPERATION;
 use crate::cluster::settings::{Setting, SettingChange};
 use serde::de::value::MapAccessDeserializer;
@@ -30,7 +29,7 @@ impl Operation {
     /// The value of its first setting, and the changes to its parts.
     pub(super) fn split<S>(&self, state: &ClusterState) -> (String, Vec<SettingChange<S>>) {
         let json = serde_json::to_string(self).expect("an operation has a JSON form");
-        let is_split = json.len() > RECORD_BYTES_MAX && state.feature_level >= LEVEL_8;
+        let is_split = json.len() > RECORD_BYTES_MAX;
         let parts = if is_split { pieces(&json) } else { BTreeMap::new() };
 
         let prefix = format!("{}/", self.key(PARTS));

@@ -56,12 +56,6 @@ fn input_ends_with_the_operation_and_its_record_a_week_later() {
     assert_eq!([6, 8].map(expired_on), [0, 1]);
 }
 
-fn at_level(level: u32) -> ClusterState {
-    let mut state = ClusterState::default();
-    state.feature_level = level;
-    state
-}
-
 fn with_attachments(count: usize) -> Operation {
     let mut operation = upgrade_at_last_step();
     let Plan::DatabaseReplacement(plan) = &mut operation.plan else { unreachable!() };
@@ -72,11 +66,9 @@ fn with_attachments(count: usize) -> Operation {
 
 #[test]
 fn large_operation_is_stored_in_parts_that_end_with_it() {
-    let mut state = at_level(7);
+    let mut state = ClusterState::default();
     let large = with_attachments(2000);
-    assert!(state.change_settings(&large.write(&state)).is_err());
 
-    state.feature_level = 8;
     state.change_settings(&large.write(&state)).unwrap();
     assert_eq!(state.setting("operation/active/default/ab").unwrap().value, "4");
     let mut stored = state.operation("ab").unwrap();
@@ -99,7 +91,7 @@ fn large_operation_is_stored_in_parts_that_end_with_it() {
 
 #[test]
 fn operation_without_one_of_its_parts_is_unreadable() {
-    let mut state = at_level(8);
+    let mut state = ClusterState::default();
     state.change_settings(&with_attachments(2000).write(&state)).unwrap();
     let tenant = TenantName::default_tenant();
     assert!(state.require_readable_operations(Some(&tenant)).is_ok());

@@ -8,7 +8,6 @@ use crate::app::job::JobSpec;
 use crate::app::volume::separate_volumes::{has_several_instances, may_share};
 use crate::app::volume::{Mount, SHARED_SLOT, VolumeKey, VolumeRecord};
 use crate::app::{AppSpec, Guest, ProcessSpec, Release};
-use crate::cluster::features::LEVEL_8;
 use crate::ids::{AppKey, ProcessName};
 use crate::instance::Instance;
 use crate::manifest::{PROCESS_OF_RELEASE, primary_process, process_of_job};
@@ -228,21 +227,16 @@ impl ClusterState {
     }
 
     /// Whether the tasks of a new release mount volumes. With `base`, the release only changes settings of that one, and
-    /// keeps its behaviour. Below level 8, the keys that a cluster cannot store are taken out of the spec.
+    /// keeps its behaviour.
     pub fn settle_task_volumes(&self, spec: &mut AppSpec, base: Option<&Release>) {
-        let is_supported = self.feature_level >= LEVEL_8;
         let is_older =
             base.is_some_and(|base| base.spec.has_volumes() && !base.spec.metadata.tasks_mount_volumes);
-        let mounts = is_supported && spec.has_volumes() && !is_older;
+        let mounts = spec.has_volumes() && !is_older;
 
         let metadata = Arc::make_mut(&mut spec.metadata);
         metadata.tasks_mount_volumes = mounts;
         if !mounts {
             metadata.job_processes.clear();
-        }
-        if !is_supported {
-            let jobs = spec.jobs.iter_mut().map(|job| &mut job.process);
-            spec.processes.values_mut().chain(jobs).for_each(|it| it.container.skips_volumes = false);
         }
     }
 

@@ -342,7 +342,7 @@ impl StatusSink for Reports {
     async fn report(&self, reports: Vec<Report>) -> Result<(), String> {
         match &self.state_source {
             StateSource::Server(raft) => {
-                let action = Action::observe(self.node, reports, raft.view().state.feature_level);
+                let action = Action::Observe { node: self.node, reports };
                 raft.propose(&self.name, action).await.map(drop).map_err(|error| error.to_string())
             }
             StateSource::Worker(link) => link.report(self.node, &reports).await,

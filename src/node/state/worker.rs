@@ -206,7 +206,7 @@ impl Link {
             async move { client.report_findings(message).await }
         });
 
-        // Servers set this field from level 7. No other reply to a worker shows the level.
+        // Servers store no report below their floor. No other reply to a worker shows the level.
         self.is_below_floor.send_replace(Some(!reply.await?.stored_disk));
         Ok(())
     }

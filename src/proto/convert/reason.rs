@@ -39,12 +39,8 @@ fn reasons_from_wire(topic: Topic, text: &str, stated: Option<v1::Reasons>) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::levels::first_above;
-    use nodectl_model::command::{Action, Report};
-    use nodectl_model::ids::{InstanceId, NodeId};
     use nodectl_model::instance::{Observed, Phase};
     use nodectl_model::reason::Reason;
-    use prost::Message as _;
 
     fn running(message: Message) -> Observed {
         Observed { phase: Phase::Running, message, ..Observed::default() }
@@ -62,23 +58,5 @@ mod tests {
             assert_eq!(wire.reasons().has(Reason::Busy), is_busy, "{wire:?}");
             assert_eq!(Observed::try_from(wire).unwrap().is_busy(), is_busy);
         }
-    }
-
-    #[test]
-    fn a_reworded_report_fits_level_7_once_it_is_reduced_to_its_text() {
-        let refused_field = |action: &Action| {
-            let command = v1::Command {
-                action: Some(crate::convert::command::action_to_wire(action)),
-                ..Default::default()
-            };
-            first_above(&command.encode_to_vec(), 7).map(|member| member.name.as_str())
-        };
-        let observed = running(Message::new(Reason::Busy, "overloaded"));
-        let reports = vec![Report { instance: InstanceId(1), observed }];
-        let mut action = Action::Observe { node: NodeId(1), reports };
-
-        assert_eq!(refused_field(&action), Some("Observed.stated_reasons"));
-        action.reduce_reasons_to_text();
-        assert_eq!(refused_field(&action), None);
     }
 }

@@ -6,7 +6,6 @@ use super::verdict::{CRASHES_TO_FAIL, describe_crashes, fails_deployment, is_up}
 use crate::context::Context;
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Stage};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::ChangeKind;
 use nodectl_model::instance::{Desired, Exit, Instance, Observed, Phase};
 use nodectl_model::reason::{Message, Reason};
@@ -48,7 +47,6 @@ pub fn awaits_volume_search(state: &ClusterState, deployment: &Deployment, insta
     };
 
     !seen.ready
-        && state.feature_level >= LEVEL_8
         && instance.release == deployment.release
         && instance.desired == Desired::Run
         && deployment.stage == Stage::Rollout

@@ -6,20 +6,15 @@ use futures_util::future::join_all;
 use nodectl_controller::backups::built_in::{first_store, writes};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Store, earlier, source};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_proto::v1;
 
 impl Api {
-    pub(super) fn has_built_in_store(&self, state: &ClusterState) -> bool {
-        self.host.has_built_in_store() && state.feature_level >= LEVEL_8
-    }
-
     /// The cluster's store, or the built-in one that its first volume would start.
     pub(super) fn store_or_built_in(&self, state: &ClusterState) -> Option<Store> {
-        let is_default = self.has_built_in_store(state) && !state.is_rehearsal();
+        let is_default = self.host.has_built_in_store() && !state.is_rehearsal();
         state.backup_store().or_else(|| is_default.then(|| first_store(state, self.store.now().unix_ms)))
     }
 
@@ -29,11 +24,8 @@ impl Api {
         mut store: Store,
         request: &v1::SetBackupStoreRequest,
     ) -> Result<v1::BackupStoreView, Fault> {
-        if !self.has_built_in_store(state) {
-            return Err(Fault::Conflict(
-                "the built-in store needs a cluster from `nodectl init`, with version 0.8 on every node"
-                    .into(),
-            ));
+        if !self.host.has_built_in_store() {
+            return Err(Fault::Conflict("the built-in store needs a cluster from `nodectl init`".into()));
         }
         if request.new_key || request.uses_machine_role {
             return Err(Fault::Invalid("--new-key and --machine-role are not for the built-in store".into()));
@@ -55,8 +47,7 @@ impl Api {
         state: &ClusterState,
         next: &Store,
     ) -> Result<Vec<SettingWrite>, Fault> {
-        let is_left = |old: &Store| old.id() != next.id() && state.feature_level >= LEVEL_8;
-        if self.is_dry_run || !state.backup_store().is_some_and(|old| is_left(&old)) {
+        if self.is_dry_run || state.backup_store().is_none_or(|old| old.id() == next.id()) {
             return Ok(Vec::new());
         }
         // Unreadable secrets must not keep the cluster from getting a store that works.

@@ -10,7 +10,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::backup::{format_period, parse_retention, parse_schedule};
 use nodectl_model::backup::built_in::{RETENTION_MS, URL as BUILT_IN};
 use nodectl_model::backup::{Credentials, STORE_KEY, Store};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::records::BACKUP_STORE;
@@ -266,8 +265,10 @@ impl Api {
 
         // Those in the built-in store are restored, and expire, like any other.
         if let Some(old) = old.filter(|old| is_new && !old.is_built_in()) {
-            let when = if state.feature_level >= LEVEL_8 { "once they have expired, " } else { "" };
-            notes.push(format!("earlier backups stay in {}; {when}restore them with --from", old.url));
+            notes.push(format!(
+                "earlier backups stay in {}; once they have expired, restore them with --from",
+                old.url
+            ));
         }
         if let Some(old) = old.filter(|old| !is_new && old.endpoint != store.endpoint) {
             let endpoint = if old.endpoint.is_empty() { "AWS" } else { &old.endpoint };
@@ -306,10 +307,7 @@ fn effects(state: &ClusterState, new: &Store) -> Vec<String> {
 
     if let Some(old) = state.backup_store().filter(|old| old.id() != new.id()) {
         effects.push("Every volume and database gets a full backup there.".to_owned());
-        effects.push(match state.feature_level >= LEVEL_8 {
-            true => format!("The backups in {} can be restored until they expire.", old.url),
-            false => format!("The backups in {} are no longer listed.", old.url),
-        });
+        effects.push(format!("The backups in {} can be restored until they expire.", old.url));
     }
     effects
 }

@@ -7,7 +7,6 @@ pub(crate) mod maintenance;
 use crate::{Api, Fault};
 use futures_util::future::join_all;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::controls::{self, InvalidNetwork, Network};
@@ -36,7 +35,7 @@ impl v1::controls_server::Controls for Api {
         let request = request.into_inner();
         let by = self.by();
         let plan = |state: &ClusterState, now_ms: u64| maintenance::plan(state, &request, &by, now_ms);
-        Ok(Response::new(self.change_control("maintenance mode", &plan).await?))
+        Ok(Response::new(self.change_control(&plan).await?))
     }
 
     async fn add_blocks(
@@ -45,7 +44,7 @@ impl v1::controls_server::Controls for Api {
     ) -> Result<Response<v1::ControlReply>, Status> {
         let request = request.into_inner();
         let plan = |state: &ClusterState, now_ms: u64| blocks::plan_add(state, &request, now_ms);
-        Ok(Response::new(self.change_control("blocking clients", &plan).await?))
+        Ok(Response::new(self.change_control(&plan).await?))
     }
 
     async fn remove_blocks(
@@ -54,7 +53,7 @@ impl v1::controls_server::Controls for Api {
     ) -> Result<Response<v1::ControlReply>, Status> {
         let request = request.into_inner();
         let plan = |state: &ClusterState, now_ms: u64| blocks::plan_removal(state, &request, now_ms);
-        Ok(Response::new(self.change_control("blocking clients", &plan).await?))
+        Ok(Response::new(self.change_control(&plan).await?))
     }
 
     async fn list_blocks(
@@ -69,15 +68,12 @@ impl v1::controls_server::Controls for Api {
 impl Api {
     async fn change_control(
         &self,
-        feature: &str,
         plan: &(dyn Fn(&ClusterState, u64) -> Result<Planned, Fault> + Sync),
     ) -> Result<v1::ControlReply, Fault> {
         let mut attempts = 0;
         loop {
             let state = self.view(false).await?.state;
             let Planned { mut writes, summary, mut warnings } = plan(&state, self.store.now().unix_ms)?;
-            // An older proxy would ignore the control.
-            state.require_level(LEVEL_8, feature)?;
 
             let changed = !writes.is_empty();
             if changed {

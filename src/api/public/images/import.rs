@@ -105,7 +105,7 @@ impl Api {
                     let owner = name.split(':').next().unwrap_or(name);
                     let key =
                         format!("{}site {name}", scope.cache_namespace(&self.store.view().state, owner));
-                    Some(self.open_mirror(&runner, key).await?)
+                    Some(runner.open_mirror(key).await.map_err(|error| Fault::Internal(error.0))?)
                 }
                 _ => None,
             };

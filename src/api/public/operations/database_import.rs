@@ -5,7 +5,6 @@ use crate::public::databases::sql::Session;
 use crate::{Api, Fault, StoreError, tenant};
 use nodectl_base::clock;
 use nodectl_controller::store::holds;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::operation::{Aspect, DatabaseImport, DatabaseReplacement, Plan, Step};
 use nodectl_operations::database::swap;
@@ -22,7 +21,6 @@ impl Api {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let database = find(&state, &tenant, &request.name)?;
-        state.require_level(LEVEL_8, "an import beside the database")?;
         holds::check(&state, &database.key, Aspect::Database)?;
         swap::check(&state, database)?;
         Session::await_primary(self, database).await?;

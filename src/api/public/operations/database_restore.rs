@@ -7,7 +7,6 @@ use crate::{Api, Fault, auth, tenant};
 use nodectl_base::clock;
 use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::database::origin::{Point, Purpose};
 use nodectl_model::database::{Database, Origin};
 use nodectl_model::ids::AppKey;
@@ -119,7 +118,7 @@ fn fork_source<'a>(
 ) -> Option<&'a Database> {
     let database = state.postgres(key).filter(|database| state.primary_volume(database).is_some())?;
     let wants_latest = request.at_us.is_none() && request.source.is_empty();
-    (wants_latest && state.feature_level >= LEVEL_8).then_some(&**database)
+    wants_latest.then_some(&**database)
 }
 
 /// Refuses the latest backups of a name whose present data has none, since those are of an earlier database.

@@ -5,7 +5,6 @@ use crate::{Api, Fault, auth};
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::{SecretValue, VALUE_BYTES_MAX};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
@@ -19,8 +18,6 @@ const ATTEMPTS_MAX: u32 = 20;
 
 /// The input that fits into one log entry beside the largest record. More is stored with commands of its own.
 const INPUT_BYTES_MAX: usize = 6 * VALUE_BYTES_MAX;
-/// Below level 8, a leader deletes an input that has no operation yet, but a record is smaller.
-const LEVEL_7_INPUT_BYTES_MAX: usize = 1280 << 10;
 
 /// Refuses a plan whose record could become too large.
 pub(super) fn check_size(state: &ClusterState, plan: &Plan, apps: usize) -> Result<(), Fault> {
@@ -69,7 +66,7 @@ impl Api {
             }
 
             let mut writes: Vec<SettingWrite> = start::admit(&state, &operation)?;
-            is_staged = is_staged || self.stage_large_input(&state, &operation, input).await?;
+            is_staged = is_staged || self.stage_large_input(&operation, input).await?;
             if !is_staged {
                 writes.extend(input_writes(&operation, input));
             }
@@ -89,19 +86,11 @@ impl Api {
     }
 
     /// Stores an input that does not fit into the operation's first command. Returns false for any other.
-    async fn stage_large_input(
-        &self,
-        state: &ClusterState,
-        operation: &Operation,
-        input: &[u8],
-    ) -> Result<bool, Fault> {
-        let bytes_max =
-            if state.feature_level >= LEVEL_8 { INPUT_BYTES_MAX } else { LEVEL_7_INPUT_BYTES_MAX };
-        if input.len() <= bytes_max {
+    async fn stage_large_input(&self, operation: &Operation, input: &[u8]) -> Result<bool, Fault> {
+        if input.len() <= INPUT_BYTES_MAX {
             return Ok(false);
         }
 
-        state.require_level(LEVEL_8, "an operation with manifests and secrets of this size")?;
         for batch in input_writes(operation, input).chunks(INPUT_BYTES_MAX / VALUE_BYTES_MAX) {
             self.write_settings(batch.to_vec()).await?;
         }

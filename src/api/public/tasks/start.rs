@@ -13,10 +13,8 @@ use nodectl_agent::task::{Input, Runner, Session};
 use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_build::executor::Failure;
-use nodectl_build::mirror::Mirror;
 use nodectl_images::Imported;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, ImageRecord};
 use nodectl_model::ids::{NodeId, TenantName};
 use nodectl_model::task::{Kind, State, Task};
@@ -148,21 +146,12 @@ impl Api {
         task.attempts = 1;
     }
 
-    /// Until level 8, a node may return to 0.7 with its images.
-    pub(crate) async fn open_mirror(&self, runner: &Runner, key: String) -> Result<Mirror, Fault> {
-        let mut mirror = runner.open_mirror(key).await.map_err(|error| Fault::Internal(error.0))?;
-        if self.store.view().state.feature_level < LEVEL_8 {
-            mirror.share_nothing();
-        }
-        Ok(mirror)
-    }
-
     async fn start_here(self, mut prepared: Prepared, input: Input) -> Result<Reply<v1::TaskEvent>, Fault> {
         let runner = self.task_runner()?;
         self.assign_task(&mut prepared, self.node.unwrap_or(NodeId(0)));
         let mut known_files = None;
         if let Work::Build { build, mirror_key: Some(key), .. } = &mut prepared.work {
-            let mirror = self.open_mirror(&runner, key.clone()).await?;
+            let mirror = runner.open_mirror(key.clone()).await.map_err(|error| Fault::Internal(error.0))?;
             known_files = Some(mirror.known_files().into());
             build.mirror = Some(mirror);
         }

@@ -7,7 +7,6 @@ use super::users::caller_login;
 use crate::transaction::Transaction;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::members::{Operator, Token};
 use nodectl_model::command::Action;
 use nodectl_model::tenant::change::TenantChange;
@@ -116,7 +115,7 @@ fn take_over(
 
 /// Refuses to lock the caller out unawares, as when someone removes the login of their old computer from the new one.
 fn check_caller_stays(state: &ClusterState, user: &Operator, left: &BTreeSet<String>) -> Result<(), Fault> {
-    let caller = caller_login(state).filter(|caller| caller.id != user.id && state.feature_level >= LEVEL_8);
+    let caller = caller_login(state).filter(|caller| caller.id != user.id);
     let Some(caller) = caller else { return Ok(()) };
 
     let mut revoked = left.iter().filter(|id| state.tokens.get(*id).is_some_and(|it| !it.is_invitation()));

@@ -7,7 +7,6 @@ use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::members::{Token as Record, TokenKind};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppName, TenantName};
@@ -115,7 +114,7 @@ impl Api {
             login_lifetime,
             sponsor: caller_account(&state),
             owners,
-            is_personal: message.is_personal && state.feature_level >= LEVEL_8,
+            is_personal: message.is_personal && !state.is_below_floor(),
             ended_sessions: Vec::new(),
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
@@ -150,7 +149,6 @@ impl Api {
         if requested.is_empty() {
             return Ok(Vec::new());
         }
-        self.store.view().state.require_level(LEVEL_8, "a token with several roles")?;
         let first = first.ok_or_else(|| Fault::Invalid("more_grants needs a first role in grant".into()))?;
         if requested.len() >= GRANTS_MAX {
             return Err(Fault::TooLarge(format!("a token can have at most {GRANTS_MAX} roles")));
@@ -222,7 +220,12 @@ fn caller_account(state: &ClusterState) -> Option<Account> {
 
 /// The logins that answer for a token which the caller creates or takes over.
 pub(super) fn owners_for_caller(state: &ClusterState, tenant: Option<&TenantName>) -> Vec<u128> {
-    let Some(call) = auth::current().filter(|_| state.feature_level >= LEVEL_8) else { return Vec::new() };
+    // A cluster below the floor still issues tokens, but its log may refuse their owners.
+    if state.is_below_floor() {
+        return Vec::new();
+    }
+
+    let Some(call) = auth::current() else { return Vec::new() };
     let owners = match &call.credential {
         Credential::Login(id) => state.operators.get(id).map(|login| state.owners_through(login, tenant)),
         Credential::Token(id) => state.tokens.get(id).map(|token| token.owners.clone()),

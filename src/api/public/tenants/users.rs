@@ -4,7 +4,6 @@ use super::{addressed_tenant, caller_rights};
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::members::Operator;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::tenant::change::TenantChange;
@@ -65,7 +64,6 @@ impl Api {
                 tenant.as_ref().map_or(user.external.is_some(), |tenant| user.has_group_role_in(tenant));
             TenantChange::RemoveUser { user: user.id, tenant: tenant.clone() }
         } else {
-            state.require_level(LEVEL_8, "the removal of one role")?;
             let (tenant, app) = choose_grant(user, tenant.as_ref(), &request.app, request.is_tenant_role)?;
             removed.memberships.iter_mut().for_each(|all| all.retain(|held| held.grant.app == app));
             TenantChange::SetGrant { user: user.id, tenant, app, role: None }
@@ -93,13 +91,7 @@ impl Api {
         let (tenant, app) = choose_grant(user, tenant.as_ref(), &request.app, request.is_tenant_role)?;
         let named = app.clone().map(|app| AppKey { tenant: tenant.clone(), app });
         let missing = named.filter(|key| !request.app.is_empty() && state.app(key).is_none());
-        let change =
-            if state.feature_level < LEVEL_8 && user.grant_in(&tenant).is_some_and(|it| it.app == app) {
-                TenantChange::SetRole { user: user.id, tenant: tenant.clone(), role }
-            } else {
-                state.require_level(LEVEL_8, "a second role in a tenant")?;
-                TenantChange::SetGrant { user: user.id, tenant: tenant.clone(), app, role: Some(role) }
-            };
+        let change = TenantChange::SetGrant { user: user.id, tenant: tenant.clone(), app, role: Some(role) };
         let (departure, mut warnings, after) =
             self.depart(&state, user, change, &request.keep_tokens, request.force).await?;
         warnings

@@ -116,16 +116,3 @@ async fn removal_locks_out_neither_the_caller_nor_the_last_owner_unawares() {
     laptop.ok("Tenants/RemoveUser", request).await;
     assert_eq!([&desktop, &laptop].map(|it| world.has_login(it)), [false, true]);
 }
-
-#[tokio::test]
-async fn at_level_7_the_tokens_stay_and_are_named() {
-    let world = two_tenants().await;
-    world.store.change(|state| state.feature_level = 7);
-    let boss = world.user(grant("billing", Role::Owner, None)).await;
-    let ann = world.admitted_by(&boss, "ann", Some(1)).await;
-    let laptop = world.admitted_by(&ann, "laptop", None).await;
-
-    let reply = boss.call("Tenants/RemoveUser", naming(&ann)).await.unwrap();
-    assert!(reply["warnings"].to_string().contains(&laptop.token_id), "{reply}");
-    assert!(world.has_login(&laptop));
-}

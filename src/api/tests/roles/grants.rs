@@ -100,22 +100,6 @@ async fn an_owner_who_keeps_only_an_app_loses_their_tokens_and_must_leave_an_own
 }
 
 #[tokio::test]
-async fn a_second_grant_waits_for_level_8() {
-    let world = two_tenants().await;
-    let owner = world.user(grant("billing", Role::Owner, None)).await;
-    let bob = world.user(grant("billing", Role::Viewer, None)).await;
-    let invited = world.user(grant("billing", Role::Deployer, Some("shop"))).await;
-    world.store.change(|state| state.feature_level = 7);
-
-    assert!(bob.join(&invited.token).await.unwrap_err().message().contains("already"));
-    let second = bob.named(json!({"role": "TENANT_ROLE_DEPLOYER", "app": "shop"}));
-    assert!(owner.call("Tenants/SetRole", second).await.unwrap_err().message().contains("feature level 8"));
-
-    owner.ok("Tenants/SetRole", bob.named(json!({"role": "TENANT_ROLE_DEPLOYER"}))).await;
-    assert_eq!(world.grants_of(&bob), "deployer of billing");
-}
-
-#[tokio::test]
 async fn a_role_that_has_expired_is_given_anew() {
     let world = two_tenants().await;
     let owner = world.user(grant("billing", Role::Owner, None)).await;

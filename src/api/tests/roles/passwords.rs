@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::LogSource;
-use nodectl_model::ids::{InstanceId, ProcessName};
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::ids::{AppKey, AppName, InstanceId, ProcessName};
 
 const PASSWORD: &str = "correct-horse";
 
@@ -84,7 +85,7 @@ async fn password_of_a_flag_is_encrypted_and_lasts_like_other_flags() {
 }
 
 #[tokio::test]
-async fn repeating_a_password_from_level_7_makes_no_release() {
+async fn repeating_an_unencrypted_password_makes_no_release() {
     let world = two_tenants().await;
     let deployer = world.user(grant("billing", Role::Deployer, None)).await;
     let mut change = setting(&json!({"app": "shop"}), "API_KEY", PASSWORD);
@@ -92,11 +93,14 @@ async fn repeating_a_password_from_level_7_makes_no_release() {
     let mut request = deploying("app = 'shop'");
     request["env"] = json!({"ADMIN_PASSWORD": PASSWORD});
 
-    for level in [7, 8] {
-        world.store.change(|state| state.feature_level = level);
-        deployer.ok("Config/Change", change.clone()).await;
-        assert_eq!(deployer.call("Apps/Deploy", request.clone()).await.unwrap()["release"], "1");
-    }
+    // Version 0.7 stored both as they were given.
+    let shop = AppKey { tenant: tenant("billing"), app: AppName::new("shop").unwrap() };
+    let values = [("API_KEY".to_owned(), Some(PASSWORD.to_owned()))].into();
+    world.propose(Action::SetConfig { key: ConfigKey::of_app(&shop), values });
+    deployer.ok("Apps/Deploy", deploying(&format!("app = 'shop'\nenv.ADMIN_PASSWORD = '{PASSWORD}'"))).await;
+
+    deployer.ok("Config/Change", change.clone()).await;
+    assert_eq!(deployer.call("Apps/Deploy", request).await.unwrap()["release"], "1");
 
     let status = deployer.ok("Apps/Status", json!({"target": "shop"})).await;
     assert!(status.contains("stored unencrypted: API_KEY;"), "{status}");

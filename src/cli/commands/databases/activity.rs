@@ -9,7 +9,6 @@ use nodectl_proto::v1::{
     DatabaseActivity, DatabaseStatus, EndDatabaseSessionRequest, GetDatabaseActivityRequest,
 };
 use serde_json::{Value, json};
-use tonic::Code;
 
 #[derive(Args, Debug)]
 pub struct KillArguments {
@@ -35,7 +34,7 @@ pub async fn kill(args: KillArguments, client: &Client) -> anyhow::Result<()> {
     out.line(format!("ended session {pid} of {name}"))
 }
 
-/// `None` if the database has no running primary, or the server is too old.
+/// `None` if the database has no running primary, or the call fails.
 pub(super) async fn fetch(
     out: &Out,
     client: &Client,
@@ -48,7 +47,6 @@ pub(super) async fn fetch(
     let message = GetDatabaseActivityRequest { tenant: String::new(), name: status.name.clone() };
     match service(client).await?.get_activity(request(message)).await {
         Ok(reply) => Ok(Some(reply.into_inner())),
-        Err(error) if error.code() == Code::Unimplemented => Ok(None),
         Err(error) => {
             out.note(format!("warning: could not read the activity: {}", plain(error.message())));
             Ok(None)

@@ -10,7 +10,6 @@ use crate::commands::projects::{ComposeOptions, manage};
 use crate::failure::Failure;
 use crate::output::{Out, Tone, plain, say};
 use crate::target::{MANIFEST, label_from};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_project::compose::Options;
 use nodectl_project::listing::Listing;
 use nodectl_project::source::confine;
@@ -62,7 +61,7 @@ pub(crate) async fn choose(
 
     let cluster = match client {
         Some(client) => manage::list_apps(client).await?,
-        None => v1::ListAppsReply { feature_level: LEVEL_8, ..Default::default() },
+        None => v1::ListAppsReply::default(),
     };
     let chooser = Chooser { dir: &dir, caller: &caller, cluster: &cluster, ways: &ways };
     if what.choose.is_some() {
@@ -211,7 +210,7 @@ impl<'a> Chooser<'a> {
             _ => false,
         };
         let is_free = !self.has_app_of(way) && !self.has_project();
-        fits && is_free && what.port.is_none() && self.cluster.feature_level >= LEVEL_8
+        fits && is_free && what.port.is_none()
     }
 
     /// Takes the file that the path of a push names.
@@ -227,7 +226,7 @@ impl<'a> Chooser<'a> {
         });
         what.is_chosen = true;
         match way.file.strip_suffix("/Dockerfile") {
-            Some(directory) if has_no_record || self.cluster.feature_level < LEVEL_8 => {
+            Some(directory) if has_no_record => {
                 what.dir = Some(confine(self.dir, directory)?);
                 Ok(())
             }
@@ -289,7 +288,7 @@ impl<'a> Chooser<'a> {
         what.is_chosen = true;
         // The choice of a subdirectory says nothing about the next deploy of this one.
         let is_repeatable = !way.is_partial || what.choose.is_some();
-        if let Some(file) = file.filter(|_| is_repeatable && self.cluster.feature_level >= LEVEL_8) {
+        if is_repeatable && let Some(file) = file {
             what.choice = self.record(file);
         }
         Ok(())

@@ -146,13 +146,6 @@ async fn receive(
     }
 
     to.flush().with_context(|| context.to_owned())?;
-
-    // A server of version 0.7 only reports this.
-    if let Some(torn) = report.iter().flat_map(|report| &report.volumes).find(|it| !it.is_consistent) {
-        let message =
-            format!("volume {} was in use, and this cluster cannot copy it as of one moment", torn.name);
-        return Err(Failure::new(message).hint("stop its app first, or add --with-volumes=false").into());
-    }
     Ok(report)
 }
 

@@ -139,9 +139,6 @@ pub fn parse_login_lifetime(expires: Option<&str>) -> Result<Option<u64>, Failur
 }
 
 pub async fn issue(client: &Client, message: v1::CreateTokenRequest) -> anyhow::Result<v1::CreateTokenReply> {
-    if !message.more_grants.is_empty() {
-        grants::require_support(client).await?;
-    }
     Ok(client.tokens().await?.create(request(message)).await.map_err(from_status)?.into_inner())
 }
 

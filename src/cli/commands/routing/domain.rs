@@ -138,22 +138,16 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
     let lower = host.as_deref().map(str::to_lowercase);
     let parts = lower.iter().flat_map(|text| text.split(['/', ':']));
     let hosts: Vec<String> = parts.map(|part| part.trim_end_matches('.').to_owned()).collect();
-    let message = ListDomainsRequest {
-        tenant: String::new(),
-        app: app.unwrap_or_default(),
-        check_dns: true,
-        hosts: hosts.clone(),
-    };
+    let message =
+        ListDomainsRequest { tenant: String::new(), app: app.unwrap_or_default(), check_dns: true, hosts };
     let reply = client.edits().await?.list_domains(request(message)).await.map_err(from_status)?;
 
-    let mut domains = reply.into_inner().domains;
-    if let Some(written) = host {
-        // A node of version 0.7 lists all domains.
-        domains.retain(|domain| hosts.contains(&domain.host));
-        if domains.is_empty() {
-            let message = format!("no app has the domain {}", plain(&written));
-            return Err(Failure::new(message).hint("see `nodectl domain ls`").into());
-        }
+    let domains = reply.into_inner().domains;
+    if let Some(written) = host
+        && domains.is_empty()
+    {
+        let message = format!("no app has the domain {}", plain(&written));
+        return Err(Failure::new(message).hint("see `nodectl domain ls`").into());
     }
     if out.is_json() {
         return out.json(&DomainList { domains: domains.into_iter().map(DomainView::from).collect() });

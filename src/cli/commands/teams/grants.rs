@@ -1,11 +1,9 @@
 //! The flags that give a token or an invitation its roles.
 
 use super::user::RoleArgument;
-use crate::client::{Client, request};
-use crate::failure::{Failure, from_status};
+use crate::failure::Failure;
 use clap::ValueEnum;
-use nodectl_model::cluster::features::LEVEL_8;
-use nodectl_proto::v1::{self, apps_client::AppsClient};
+use nodectl_proto::v1;
 
 /// The value of `--grant`: `viewer`, or `deployer:shop-staging`.
 pub fn parse(text: &str) -> Result<v1::Grant, Failure> {
@@ -24,17 +22,6 @@ pub fn of_flags(role: Option<RoleArgument>, apps: Vec<String>, more: Vec<v1::Gra
     };
     let of_tenant = (role.is_some() && apps.is_empty()).then(|| grant(None));
     of_tenant.into_iter().chain(apps.into_iter().map(Some).map(grant)).chain(more).collect()
-}
-
-/// Version 0.7 would ignore the app that a request names, and change the role for the whole tenant.
-pub async fn require_support(client: &Client) -> anyhow::Result<()> {
-    let mut apps = AppsClient::new(client.channel().await?);
-    let reply = apps.list(request(v1::ListAppsRequest::default())).await.map_err(from_status)?;
-    if reply.into_inner().feature_level >= LEVEL_8 {
-        return Ok(());
-    }
-    let failure = Failure::new("several roles in a tenant need version 0.8 on every node");
-    Err(failure.hint("see `nodectl node ls`").into())
 }
 
 #[cfg(test)]

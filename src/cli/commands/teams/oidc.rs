@@ -102,12 +102,6 @@ pub struct MapArguments {
 }
 
 pub async fn run(verb: OidcVerb, client: Client) -> anyhow::Result<()> {
-    if let OidcVerb::Map(MapArguments { target, .. }) | OidcVerb::Unmap(target) = &verb
-        && target.app.is_some()
-    {
-        super::grants::require_support(&client).await?;
-    }
-
     let mut service = SignInClient::new(client.channel().await?);
     let (output, reply) = match verb {
         OidcVerb::Show(args) => {

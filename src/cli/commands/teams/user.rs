@@ -147,9 +147,6 @@ async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
         app: args.app.unwrap_or_default(),
         is_tenant_role: args.tenant_role,
     };
-    if message.is_tenant_role || !message.app.is_empty() {
-        super::grants::require_support(client).await?;
-    }
     let reply = TenantsClient::new(client.channel().await?)
         .remove_user(request(message))
         .await
@@ -174,9 +171,6 @@ async fn set_role(args: SetRoleArguments, client: &Client) -> anyhow::Result<()>
         app: args.app.unwrap_or_default(),
         is_tenant_role: args.tenant_role,
     };
-    if message.is_tenant_role || !message.app.is_empty() {
-        super::grants::require_support(client).await?;
-    }
     let reply = TenantsClient::new(client.channel().await?)
         .set_role(request(message))
         .await

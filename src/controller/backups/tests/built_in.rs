@@ -39,19 +39,15 @@ impl Cluster {
 }
 
 #[test]
-fn store_starts_only_at_level_8_for_data_that_wants_backups() {
-    for (volumes, level, expected) in [
-        ("'data:/data'", 8, true),
-        ("'data:/data'", 7, false),
-        ("", 8, false),
-        ("{ name = 'data', path = '/data', backup = false }", 8, false),
-    ] {
+fn store_starts_only_for_data_that_wants_backups() {
+    for (volumes, expected) in
+        [("'data:/data'", true), ("", false), ("{ name = 'data', path = '/data', backup = false }", false)]
+    {
         let mut cluster = Cluster::new(volumes);
         assert!(!cluster.world.state.needs_built_in_store(), "it has a store");
 
         cluster.act(Action::ChangeSettings(vec![SettingChange::remove(STORE_KEY)]));
-        cluster.world.state.feature_level = level;
-        assert_eq!(cluster.world.state.needs_built_in_store(), expected, "{volumes} at level {level}");
+        assert_eq!(cluster.world.state.needs_built_in_store(), expected, "{volumes}");
     }
 }
 

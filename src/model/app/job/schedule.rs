@@ -176,7 +176,7 @@ fn matches_any_date(cron: &Cron) -> bool {
     })
 }
 
-/// A valid expression as a release stores it. An interval gets one number and one unit, which version 0.7 can read too.
+/// A valid expression as a release stores it. An interval gets one number and one unit; release hashes depend on that.
 pub fn stored_expression(text: &str) -> String {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let lower = text.to_ascii_lowercase();
@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_interval_that_older_nodes_cannot_read_is_rewritten() {
+    fn only_an_interval_without_one_plain_unit_is_rewritten() {
         for kept in ["@every 60s", "Every 5 M", "30 2 * * *"] {
             assert_eq!(stored_expression(kept), kept);
         }

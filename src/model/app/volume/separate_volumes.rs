@@ -9,7 +9,6 @@ use super::{Mount, Source};
 use crate::ClusterState;
 use crate::app::volume::copies::program;
 use crate::app::{App, AppSpec, ProcessSpec, Release};
-use crate::cluster::features::LEVEL_8;
 use crate::command::Rejection;
 use crate::ids::{AppKey, ProcessName};
 use crate::manifest::image_volumes::{anonymous_name, holds_data};
@@ -28,8 +27,7 @@ const DATABASE_PORTS: [u16; 10] = [1433, 2379, 3306, 5432, 5984, 6379, 8086, 904
 const MONGODB_DIRECTORIES: [&str; 2] = ["/data/db", "/data/configdb"];
 
 impl ClusterState {
-    /// Refuses a spec that would begin to split a volume. Below level 8, where the choice cannot be stored, it takes
-    /// `shared = false` out of the spec instead.
+    /// Refuses a spec that would begin to split a volume.
     ///
     /// # Errors
     /// The message names the values of `volumes` to choose from.
@@ -40,15 +38,6 @@ impl ClusterState {
         image_name: &str,
         resets_scale: bool,
     ) -> Result<(), Rejection> {
-        if self.feature_level < LEVEL_8 {
-            for mount in spec.processes.values_mut().flat_map(|process| &mut process.mounts) {
-                if let Source::Volume { is_separate, .. } = &mut mount.source {
-                    *is_separate = false;
-                }
-            }
-            return Ok(());
-        }
-
         let app = self.app(key).map(|app| &**app);
         for (name, process) in &spec.processes {
             let scale = app.filter(|_| !resets_scale).and_then(|app| app.scale.get(name)).copied();
@@ -84,7 +73,7 @@ impl ClusterState {
         count: u32,
     ) -> Result<(), Rejection> {
         let split = self.new_split(Some(app), &release.spec, name, Some(count));
-        if split.is_empty() || count <= 1 || self.feature_level < LEVEL_8 {
+        if split.is_empty() || count <= 1 {
             return Ok(());
         }
 

@@ -62,10 +62,10 @@ impl v1::Token {
 }
 
 impl v1::UserView {
-    /// Each grant with the time at which it expires. Version 0.7 sends that by tenant.
+    /// Each grant with the time at which it expires.
     pub fn grants_with_expiry(&self) -> impl Iterator<Item = (&v1::Grant, Option<u64>)> {
         self.grants.iter().enumerate().map(|(index, grant)| {
-            let at_ms = self.grant_expiries_ms.get(index).or_else(|| self.expires_at_ms.get(&grant.tenant));
+            let at_ms = self.grant_expiries_ms.get(index);
             (grant, at_ms.copied().filter(|at_ms| *at_ms > 0))
         })
     }

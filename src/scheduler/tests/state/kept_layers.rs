@@ -6,7 +6,7 @@ use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::cluster::node::NodeStatus;
-use nodectl_model::command::{Action, Command, Report};
+use nodectl_model::command::{Action, Command};
 use nodectl_model::ids::{InstanceId, NodeId};
 use nodectl_model::instance::Desired;
 use nodectl_model::manifest;
@@ -121,19 +121,6 @@ fn layer_with_unnamed_files_is_listed_and_a_paused_one_does_not_expire() {
     world.advance(Duration::from_hours(8 * 24));
     world.act(Action::ChangeSettings(Vec::new()));
     assert_eq!(trash(&world), [1]);
-}
-
-#[test]
-fn report_to_an_older_cluster_has_only_the_named_files() {
-    let report = |layer| {
-        let mut report = Report { instance: InstanceId(1), observed: Default::default() };
-        report.observed.kept_layers = vec![layer];
-        vec![report]
-    };
-    let old = layer(1, &["/db"], true);
-    let files = LayerFiles { temporary_bytes: 1, other_bytes: 1, was_paused: true, ..old.files.clone() };
-    let action = Action::observe(NodeId(1), report(KeptLayer { files, ..old.clone() }), LEVEL_7);
-    assert_eq!(action, Action::Observe { node: NodeId(1), reports: report(old) });
 }
 
 #[test]

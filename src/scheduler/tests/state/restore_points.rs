@@ -4,7 +4,6 @@ use crate::testing::{World, key};
 use nodectl_model::app::Deployment;
 use nodectl_model::backup::restore_point::{Content, Missing, RestorePoint};
 use nodectl_model::backup::{STORE_KEY, Store};
-use nodectl_model::cluster::features::{LEVEL_7, LEVEL_8};
 use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
@@ -15,8 +14,8 @@ use nodectl_model::resources::Resources;
 const VOLUME: &str = "volumes = ['data:/data']";
 
 /// v1 has served, and v2, which has a release command, has gone as far as it can.
-fn deploying(level: u32, has_backups: bool, process: &str) -> World {
-    let mut world = World::at_level(level);
+fn deploying(has_backups: bool, process: &str) -> World {
+    let mut world = World::new();
     world.add_node("node-1", "a", Resources { cpu_milli: 8000, memory_bytes: 1 << 34, disk_bytes: 1 << 40 });
     let store = Store { url: "/store".into(), is_on: has_backups, ..Store::default() };
     world.act(Action::ChangeSettings(vec![BACKUP_STORE.set(STORE_KEY, &store)])).into_result().unwrap();
@@ -47,7 +46,7 @@ fn latest(world: &World) -> Deployment {
 #[test]
 fn release_command_starts_once_its_point_is_recorded_or_has_failed() {
     for content in [Ok(Content::default()), Err(Missing::Failed("the store is full".into()))] {
-        let mut world = deploying(LEVEL_8, true, VOLUME);
+        let mut world = deploying(true, VOLUME);
         let deployment = latest(&world);
         assert_eq!(deployment.command, None);
         assert!(world.state.awaits_restore_point(&deployment));
@@ -74,13 +73,12 @@ fn release_command_starts_once_its_point_is_recorded_or_has_failed() {
 
 #[test]
 fn release_command_does_not_wait_for_a_point_that_cannot_be_made() {
-    for (level, has_backups, process, missing) in [
-        (LEVEL_8, false, VOLUME, Missing::BackupsOff),
-        (LEVEL_7, true, VOLUME, Missing::OldNodes),
-        (LEVEL_8, true, "", Missing::NoData),
-        (LEVEL_8, true, "volumes = [{ name = 'data', path = '/data', backup = false }]", Missing::NoBackups),
+    for (has_backups, process, missing) in [
+        (false, VOLUME, Missing::BackupsOff),
+        (true, "", Missing::NoData),
+        (true, "volumes = [{ name = 'data', path = '/data', backup = false }]", Missing::NoBackups),
     ] {
-        let world = deploying(level, has_backups, process);
+        let world = deploying(has_backups, process);
         let point = world.state.point_before_command(&latest(&world)).expect("the command has started");
         assert_eq!(point.content, Err(missing), "{process}");
     }
@@ -88,7 +86,7 @@ fn release_command_does_not_wait_for_a_point_that_cannot_be_made() {
 
 #[test]
 fn points_of_an_app_that_is_gone_are_deleted() {
-    let mut world = deploying(LEVEL_8, true, VOLUME);
+    let mut world = deploying(true, VOLUME);
     let point = RestorePoint::before_command(&latest(&world), 0, Err(Missing::NotRecorded));
     world.act(Action::ChangeSettings(vec![point.write(&key("gone"))])).into_result().unwrap();
 

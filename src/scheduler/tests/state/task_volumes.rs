@@ -5,7 +5,6 @@ use crate::testing::{World, key};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::app::volume::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::app::{ProcessSpec, Release};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{NodeId, ProcessName};
 use nodectl_model::instance::{Desired, Instance};
@@ -22,7 +21,7 @@ const JOB: &str = "[[job]]\nname = 'j'\ncommand = 'x'";
 
 /// Three nodes, of which the first is the emptiest, and an app with these keys below `[process.web]`.
 fn cluster(keys: &str) -> World {
-    let mut world = World::at_level(LEVEL_8);
+    let mut world = World::new();
     for (name, memory_bytes) in [("node-1", 1 << 40), ("node-2", 1 << 32), ("node-3", 1 << 32)] {
         world.add_node(name, "a", Resources { cpu_milli: 8000, memory_bytes, disk_bytes: 1 << 40 });
     }

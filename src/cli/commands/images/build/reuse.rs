@@ -6,9 +6,8 @@
 use super::{BuildOptions, Project, default_name, submit};
 use crate::client::{Client, request};
 use crate::commands::apps::task::{self, LimitArguments};
-use crate::failure::{Failure, from_status};
+use crate::failure::from_status;
 use crate::output::{Tone, say};
-use nodectl_project::build_access;
 use nodectl_project::source::{ContentHashes, Context};
 use nodectl_proto::UNBUILT_IMAGE;
 use nodectl_proto::v1::{self, build_spec::Method};
@@ -93,7 +92,7 @@ pub(crate) async fn for_deploy(
         return Ok(UNBUILT_IMAGE.to_owned());
     }
     if options.is_plan
-        && let Some(reason) = plan_obstacle(app, &spec, &context, &found)?
+        && let Some(reason) = plan_obstacle(&spec, &context, &found)?
     {
         let is_unchanged = !found.image.is_empty();
         let inputs = if is_unchanged { "its inputs are unchanged" } else { "the deploy will build it" };
@@ -110,31 +109,16 @@ pub(crate) async fn for_deploy(
 
 /// The server's reason not to build for a plan, or else one among the inputs that it has not seen.
 fn plan_obstacle(
-    app: &str,
     spec: &v1::BuildSpec,
     context: &Context,
     found: &v1::FindBuildReply,
 ) -> anyhow::Result<Option<String>> {
-    let local = spec.secrets.keys().next().cloned().or(context.find_access()?);
-    let local = local.map(|name| format!("its build would get {name}"));
-    if let Some(reason) = &found.plan_obstacle {
-        return Ok(Some(reason.clone()).filter(|it| !it.is_empty()).or(local));
+    if !found.plan_obstacle().is_empty() {
+        return Ok(found.plan_obstacle.clone());
     }
 
-    let is_plain = matches!(&spec.method, Some(Method::Dockerfile(file)) if !build_access::is_in_dockerfile(&file.text))
-        && spec.stored_secrets.is_empty()
-        && build_access::among(&spec.args).is_none();
-    if is_plain && local.is_none() {
-        return Ok(None);
-    }
-    if !found.image.is_empty() {
-        return Ok(Some("the server runs 0.7".to_owned()));
-    }
-    Err(Failure::new(format!(
-        "the build of {app} may change its data, and a server of 0.7 cannot plan without it"
-    ))
-    .hint("upgrade the cluster with `nodectl cluster upgrade`, or plan with --image")
-    .into())
+    let local = spec.secrets.keys().next().cloned().or(context.find_access()?);
+    Ok(local.map(|name| format!("its build would get {name}")))
 }
 
 /// Leaves out the commit, the location of the directory, and the options of this one build.
