@@ -57,13 +57,11 @@ pub async fn plan<Q: Message, R: Message + Default>(
     question: &str,
     warnings_of: fn(R) -> Vec<String>,
 ) -> anyhow::Result<Consent> {
-    let mut consent = Consent::default();
-    if let Some(dry_run) = dry_run(client, method.name, message.encode_to_vec()).await? {
-        show(&dry_run)?;
-        consent.fingerprint = Some(dry_run.fingerprint.parse()?);
-        consent.shown_warnings = warnings_of(R::decode(dry_run.reply)?);
-        warn(&consent.shown_warnings);
-    }
+    let dry_run = dry_run(client, method.name, message.encode_to_vec()).await?;
+    show(&dry_run)?;
+    let fingerprint = Some(dry_run.fingerprint.parse()?);
+    let consent = Consent { fingerprint, shown_warnings: warnings_of(R::decode(dry_run.reply)?) };
+    warn(&consent.shown_warnings);
     require(question)?;
     Ok(consent)
 }
@@ -75,14 +73,8 @@ pub async fn hold<Q: Message, R>(
     message: &Q,
 ) -> anyhow::Result<Consent> {
     let dry_run = dry_run(client, method.name, message.encode_to_vec()).await?;
-    let fingerprint = dry_run.map(|it| it.fingerprint.parse()).transpose()?;
+    let fingerprint = Some(dry_run.fingerprint.parse()?);
     Ok(Consent { fingerprint, shown_warnings: Vec::new() })
-}
-
-/// For [`plan`]: the warnings among a reply's notes, apart from those about volumes, which cause the question.
-pub fn other_warnings(mut notes: Vec<String>) -> Vec<String> {
-    notes.retain(|note| note.starts_with("warning: ") && !note.starts_with(nodectl_proto::UNMOUNT_WARNING));
-    notes
 }
 
 /// For [`plan`], if a reply has no warnings.
@@ -90,13 +82,12 @@ pub fn no_warnings<R>(_: R) -> Vec<String> {
     Vec::new()
 }
 
-/// The dry run of an encoded request. `None` if the server has none, as in version 0.7.
-pub async fn dry_run(client: &Client, method: &str, request: Vec<u8>) -> anyhow::Result<Option<v1::DryRun>> {
+/// The dry run of an encoded request.
+async fn dry_run(client: &Client, method: &str, request: Vec<u8>) -> anyhow::Result<v1::DryRun> {
     let message = v1::DryRunRequest { method: method.to_owned(), request: request.into() };
-    match DryRunsClient::new(client.channel().await?).show(request_within(message, DEPLOY_WITHIN)).await {
-        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
-        reply => Ok(Some(reply.map_err(from_status)?.into_inner())),
-    }
+    let reply =
+        DryRunsClient::new(client.channel().await?).show(request_within(message, DEPLOY_WITHIN)).await;
+    Ok(reply.map_err(from_status)?.into_inner())
 }
 
 fn show(dry_run: &v1::DryRun) -> anyhow::Result<()> {
@@ -126,25 +117,6 @@ pub fn require(prompt: &str) -> anyhow::Result<()> {
         true => Ok(()),
         false => Err(Failure::new("nothing was changed").into()),
     }
-}
-
-/// The refusal of a deploy that nobody could be asked about. `advice` says how to consent, if not with `--yes`.
-pub fn refuse_to_leave(volumes: &[String], advice: Option<&str>) -> Failure {
-    let volumes = plain(&volumes.join(", "));
-    Failure::new(format!("not deployed: this leaves the data of volume {volumes} behind")).hint(format!(
-        "nothing was changed; mount the volume under its present name.\nto deploy without its data, {}",
-        advice.unwrap_or("add --yes")
-    ))
-}
-
-/// As [`refuse_to_leave`], for a deploy that gives an app another environment.
-pub fn refuse_to_replace(plan: &nodectl_proto::v1::PlanReply, advice: Option<&str>) -> Failure {
-    let replacement = plain(&plan.environment_replacement);
-    Failure::new(format!("not deployed: this replaces {replacement} in app {}", plan.app)).hint(format!(
-        "nothing was changed; select the app's environment with --environment, or give the other one an app of \
-         its own.\nto replace it, {}",
-        advice.unwrap_or("add --yes")
-    ))
 }
 
 /// Prints warnings to standard error, also when the output is JSON.

@@ -3,6 +3,7 @@
 use super::advice::qualify;
 use super::json_failure;
 use super::output::{fold, stderr_width};
+use nodectl_model::finding::Finding;
 use nodectl_proto::{EXIT_STATUS_KEY, UNAUTHENTICATED_KEY};
 use std::fmt;
 use std::io::{self, Write};
@@ -17,17 +18,25 @@ pub struct Failure {
     pub kind: Code,
     pub message: String,
     pub hint: Option<String>,
+    /// Those of a refused deploy, for JSON output.
+    pub findings: Vec<Finding>,
 }
 
 impl Failure {
     /// The operation failed: exit status 1.
     pub fn new(message: impl Into<String>) -> Self {
-        Self { code: 1, kind: Code::Unknown, message: message.into(), hint: None }
+        Self { code: 1, kind: Code::Unknown, message: message.into(), hint: None, findings: Vec::new() }
     }
 
     /// A usage error: exit status 2.
     pub fn usage(message: impl Into<String>) -> Self {
-        Self { code: 2, kind: Code::InvalidArgument, message: message.into(), hint: None }
+        Self {
+            code: 2,
+            kind: Code::InvalidArgument,
+            message: message.into(),
+            hint: None,
+            findings: Vec::new(),
+        }
     }
 
     /// The errors of a manifest, one on each line.
@@ -83,6 +92,7 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
         kind,
         message: format!("{error:#}"),
         hint: hint.map(str::to_owned),
+        findings: error.downcast_ref::<Failure>().map(|failure| failure.findings.clone()).unwrap_or_default(),
     });
     ExitCode::from(code)
 }

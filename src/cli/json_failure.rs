@@ -5,6 +5,7 @@
 use crate::advice::qualify;
 use crate::failure::Failure;
 use crate::output::{Format, escapes};
+use crate::views;
 use clap::ArgMatches;
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -39,12 +40,16 @@ pub fn print(failure: &Failure) {
         return;
     }
 
-    let object = serde_json::json!({"error": {
+    let mut object = serde_json::json!({"error": {
         "code": code_of(failure),
         "message": qualify(&failure.message),
         "hint": failure.hint.as_deref().map(qualify),
         "exit_status": failure.code,
     }});
+    if !failure.findings.is_empty() {
+        let findings: Vec<views::Finding> = failure.findings.iter().map(views::Finding::qualified).collect();
+        object["error"]["findings"] = serde_json::json!(findings);
+    }
     _ = writeln!(io::stderr(), "{}", escapes::harmless_json(object.to_string()));
 }
 

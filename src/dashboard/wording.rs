@@ -2,8 +2,8 @@
 
 /// For the forms of pages, and for advice that a dialog's flags do not cover.
 const PHRASES: [(&str, &str); 9] = [
-    (" (nodectl 0.8 or later; leave_volumes in the API)", ""),
-    (" (--yes; leave_volumes in the API)", ""),
+    (" (nodectl 0.9 or later; a consent in the API)", ""),
+    (" (a consent in the API)", ""),
     ("or add --allow-http", "or tick the box that allows plain http"),
     ("add --token-stdin", "connect the repository again with an access token"),
     ("connect it again with --previews", "connect it again, and tick the box for previews"),

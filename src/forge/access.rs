@@ -7,6 +7,7 @@ use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::app::volume::copies::program;
+use nodectl_model::finding::ConsentWay;
 use nodectl_model::forge::{CONNECTIONS, setting_key};
 use nodectl_model::ids::AppKey;
 use serde::{Deserialize, Serialize};
@@ -78,12 +79,12 @@ impl Access {
         let mut arguments = git::source_arguments(&connection.url, &connection.branch, &connection.directory);
         arguments.extend(environment.map(|name| format!("--environment={name}")));
 
-        let advice = format!(
-            "give the deploy --yes: {} git repo set --leave-volumes {commit:.12} -a {}",
-            program(app),
-            app.app
-        );
-        arguments.push(git::consent_argument(connection.may_leave_volumes(commit), &advice));
+        let way = ConsentWay::Repository {
+            program: program(app),
+            app: app.app.to_string(),
+            commit: commit.to_owned(),
+        };
+        arguments.extend(git::consent_arguments(&connection.accepted_for(commit), &way));
         DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: false }
     }
 

@@ -29,8 +29,6 @@ use std::time::Duration;
 /// A process may reserve this much, or as much as the same process of the original app.
 const MEMORY_BYTES_ALLOWED: u64 = 1 << 30;
 const CPU_MILLI_ALLOWED: u64 = 1000;
-/// Starts the note on each thing that a preview loses.
-const OMISSION: &str = "a preview does not get";
 
 /// The limits of one preview.
 pub struct Confinement<'a> {
@@ -145,7 +143,7 @@ impl<'a> Confinement<'a> {
             network: self.network(&spec.network, &mut omitted),
             ..AppSpec::default()
         };
-        omitted.into_iter().map(|thing| format!("{OMISSION} {thing}")).collect()
+        omitted.into_iter().map(|thing| format!("a preview does not get {thing}")).collect()
     }
 
     fn keeps_secret(&self, name: &SecretName, omitted: &mut BTreeSet<String>) -> bool {
@@ -337,14 +335,6 @@ impl<'a> Confinement<'a> {
 
 pub fn being_removed(app: &AppKey) -> Fault {
     Fault::Conflict(format!("the preview {app} is being removed"))
-}
-
-/// Refuses an edit that asks for something which the preview may not have. `notes` are those of its deploy.
-pub fn check_nothing_omitted(notes: &[String]) -> Result<(), Fault> {
-    match notes.iter().find(|note| note.starts_with(OMISSION)) {
-        Some(note) => Err(Fault::Conflict(note.clone())),
-        None => Ok(()),
-    }
 }
 
 /// `None` is no cap.

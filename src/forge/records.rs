@@ -78,9 +78,20 @@ pub struct Connection {
     pub refuses_webhook: bool,
     /// The webhook has no origin of its own.
     pub follows_dashboard: bool,
-    /// The first digits of the one commit whose deploy may leave volumes behind.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub leave_volumes_commit: Option<String>,
+    #[serde(flatten)]
+    pub consent: CommitConsent,
+}
+
+/// A consent to the findings of one commit's deploy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CommitConsent {
+    /// The commit's first digits.
+    #[serde(rename = "leave_volumes_commit", skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
+    /// Ids and codes. Empty stands for `left-volume`, the only consent in the records of version 0.8.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub accepted_findings: Vec<String>,
 }
 
 /// The deployer who made a connection. It works only while that member may deploy.
@@ -103,8 +114,17 @@ impl Connection {
         Some(connection)
     }
 
-    pub fn may_leave_volumes(&self, commit: &str) -> bool {
-        self.leave_volumes_commit.as_deref().is_some_and(|digits| commit.starts_with(digits))
+    /// The findings that the deploy of `commit` may have.
+    pub fn accepted_for(&self, commit: &str) -> Vec<String> {
+        let CommitConsent { commit: digits, accepted_findings } = &self.consent;
+        match digits {
+            Some(digits) if !commit.starts_with(digits) => Vec::new(),
+            Some(_) if accepted_findings.is_empty() => {
+                vec![nodectl_model::finding::code::LEFT_VOLUME.to_owned()]
+            }
+            Some(_) => accepted_findings.clone(),
+            None => Vec::new(),
+        }
     }
 
     pub fn is_active(&self, state: &ClusterState, app: &AppKey, now: Timestamp) -> bool {

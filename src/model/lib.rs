@@ -15,6 +15,7 @@ pub mod dependencies;
 pub mod dns;
 pub mod edge;
 pub mod event;
+pub mod finding;
 pub mod forge;
 pub mod idempotency;
 pub mod ids;

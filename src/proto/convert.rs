@@ -15,6 +15,7 @@ mod config;
 mod database;
 mod edit;
 mod event;
+mod finding;
 mod front_page;
 mod instance;
 mod layer_files;

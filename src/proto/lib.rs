@@ -2,6 +2,7 @@
 
 mod app_state;
 pub mod backup;
+pub mod consent;
 pub mod convert; // model values <-> messages
 pub mod difference;
 pub mod hash;
@@ -31,15 +32,6 @@ pub const INSTANCE_KEY: &str = "nodectl-instance";
 /// learns from it that it is no longer a member. It is not set for an expired certificate, because this
 /// server's clock may be wrong.
 pub const UNAUTHENTICATED_KEY: &str = "nodectl-stranger";
-
-/// Starts each note of a plan, deploy or rollback that names a volume which the app stops mounting.
-pub const UNMOUNT_WARNING: &str = "warning: this release does not mount volume ";
-
-/// Begins the note that says with whose files a volume starts.
-pub const NEW_VOLUME_NOTE: &str = "the new volume ";
-
-/// Starts each note of a plan or deploy that names an edit which the manifest would undo.
-pub const UNDO_WARNING: &str = "warning: this deploy undoes an edit: ";
 
 /// In a plan, stands for an image that is not built.
 pub const UNBUILT_IMAGE: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";

@@ -48,6 +48,7 @@ fn values_and_logs_keep_their_commands() {
 #[test]
 fn question_names_the_cluster_and_the_tenant() {
     let node = Node::start();
+    node.scripts.dry_run.answer(DryRun { fingerprint: "f00d".into(), ..Default::default() });
     let mut session =
         Session::start(&node, &["--tenant", "default", "volume", "rm", "shop/data", "--purge", "--id", "7"]);
     let question = session.until("[y/N] ");

@@ -17,7 +17,7 @@ fn reply() -> DeployReply {
         reused: false,
         notes: vec!["port 8080 (the image exposes it)".into(), "memory 256 MB (default)".into()],
         urls: vec!["http://shop.localhost:8080/".into()],
-        inside: Vec::new(),
+        ..DeployReply::default()
     }
 }
 

@@ -178,6 +178,7 @@ fn destructive_deploy_prompts_for_confirmation_on_a_tty() {
     let differences =
         vec![gone("process.worker.command"), gone("process.worker.cpu"), gone("route.shop.example/")];
     node.scripts.plan.answer(PlanReply { differences, ..crate::deploy::plan() });
+    node.scripts.dry_run.answer(DryRun { fingerprint: "f00d".into(), ..Default::default() });
     node.scripts.deploy.fail(tonic::Status::failed_precondition("it came"));
 
     for (keys, code, end) in [("\n", 1, "nothing was changed"), ("y\n", 1, "it came")] {

@@ -133,8 +133,13 @@ fn deleting_data_at_a_terminal_needs_an_answer_or_yes() {
 #[test]
 fn deploy_that_unmounts_a_volume_asks_at_a_terminal() {
     let node = Node::start();
-    let notes = vec![format!("{}shop/data.1: its data stays", nodectl_proto::UNMOUNT_WARNING)];
-    node.scripts.plan.answer(PlanReply { notes, ..crate::deploy::plan() });
+    let finding = Finding { code: "left-volume".into(), subject: "shop/data.1".into(), ..Finding::default() };
+    node.scripts.plan.answer(PlanReply {
+        findings: vec![finding],
+        reports_findings: true,
+        ..crate::deploy::plan()
+    });
+    node.scripts.dry_run.answer(DryRun { fingerprint: "f00d".into(), ..Default::default() });
 
     let mut session = Session::start(&node, &["deploy", "--image", "shop"]);
     let question = session.until("[y/N] ");

@@ -1,6 +1,7 @@
 //! Builds from Dockerfiles, buildpacks and repositories, on a real node.
 
 mod changes;
+mod findings;
 mod frameworks;
 mod pins;
 mod plans;

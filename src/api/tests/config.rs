@@ -71,7 +71,9 @@ async fn deploy_merges_config_layers_in_order_and_reports_overrides() {
         (
             Code::InvalidArgument,
             "nodectl.toml:2: \"config\" refers to the config set \"common\", which does \
-             not exist: create it with `nodectl config set --set common KEY=VALUE`"
+             not exist: create it with `nodectl config set --set common KEY=VALUE`\n\
+             nodectl.toml:2: \"config\" refers to the config set \"eu\", which does \
+             not exist: create it with `nodectl config set --set eu KEY=VALUE`"
         )
     );
     assert!(world.store.state().apps.is_empty(), "nothing was changed");

@@ -2,7 +2,6 @@
 
 use super::World;
 use nodectl_model::app::{App, AppSpec};
-use nodectl_proto::UNDO_WARNING;
 use nodectl_proto::v1::{self, edits_client::EditsClient, rolled_app::What};
 use nodectl_scheduler::testing::key;
 use tonic::Status;
@@ -90,8 +89,8 @@ async fn plan(world: &World, text: &str) -> v1::PlanReply {
 
 /// The edits that a deploy of the original manifest would undo.
 async fn undone(world: &World) -> Vec<String> {
-    let notes = plan(world, &format!("image = 'shop'\n{SHOP}")).await.notes;
-    notes.iter().filter_map(|note| note.strip_prefix(UNDO_WARNING)).map(str::to_owned).collect()
+    let findings = plan(world, &format!("image = 'shop'\n{SHOP}")).await.findings;
+    findings.into_iter().filter(|it| it.code == "undone-edit").map(|it| it.subject).collect()
 }
 
 async fn assert_export_changes_nothing(world: &World) {
@@ -380,7 +379,7 @@ async fn a_renamed_app_shares_no_secret_with_a_later_app_of_its_old_name() {
     let confirmed = v1::DeployRequest {
         source: Some(v1::deploy_request::Source::Manifest(source)),
         image_override: Some("shop".into()),
-        leave_volumes: true,
+        accepted_findings: vec!["former-name:shop".into()],
         ..Default::default()
     };
     world.apps().deploy(confirmed).await.unwrap();

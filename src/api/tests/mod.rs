@@ -13,6 +13,7 @@ mod edits;
 mod environments;
 mod events;
 mod exposed_routes;
+mod findings;
 mod floor;
 mod host;
 mod image_volumes;

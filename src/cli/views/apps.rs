@@ -397,6 +397,7 @@ pub struct Plan {
     pub unplaced: Vec<String>,
     pub notes: Vec<String>,
     pub settles: bool,
+    pub findings: Vec<super::Finding>,
 }
 
 #[derive(Serialize)]
@@ -445,6 +446,7 @@ impl Plan {
             unplaced: reply.unplaced.clone(),
             notes: reply.notes.clone(),
             settles: reply.settles,
+            findings: reply.findings.iter().map(|wire| super::Finding::new(&wire.into())).collect(),
         }
     }
 }

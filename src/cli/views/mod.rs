@@ -3,11 +3,13 @@
 //! in `_ms`. Missing values are null or an empty list, unless a field is marked `skip_serializing_if`.
 
 mod apps;
+mod findings;
 mod nodes;
 mod stored;
 mod teams;
 
 pub use apps::*;
+pub use findings::Finding;
 pub use nodes::*;
 pub use stored::*;
 pub use teams::*;

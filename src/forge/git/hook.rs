@@ -4,7 +4,8 @@
 use super::checkout::Checkout;
 use super::linked::Linked;
 use super::protocol::PUSHED_PREFIX;
-use super::{Error, Selection, consent_argument, scope};
+use super::{Error, Selection, consent_arguments, scope};
+use nodectl_model::finding::ConsentWay;
 use nodectl_project::dockerfile::is_dockerfile;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
@@ -92,7 +93,7 @@ fn run() -> Result<bool, Error> {
 
     match std::env::var(ARGUMENTS_VARIABLE) {
         Ok(json) => deploy.args(serde_json::from_str::<Vec<String>>(&json).map_err(io::Error::other)?),
-        Err(_) => deploy.arg(consent_of_push(&commit)),
+        Err(_) => deploy.args(consent_of_push(&commit)),
     };
 
     if root.join(MANIFEST).symlink_metadata().is_ok() && !matches!(selection, Selection::Project(_)) {
@@ -107,12 +108,13 @@ fn run() -> Result<bool, Error> {
     Ok(deploy.status()?.success())
 }
 
-/// The argument of `deploy` for the options of `git push -o`. Others than `yes` may be meant for a forge.
-fn consent_of_push(commit: &str) -> String {
+/// The arguments of `deploy` for the options of `git push -o`. Others than `yes` may be meant for a forge.
+fn consent_of_push(commit: &str) -> Vec<String> {
     let mut options = (0..).map_while(|index| std::env::var_os(format!("GIT_PUSH_OPTION_{index}")));
-    let has_consent = options.any(|option| option == "yes" || option == "--yes");
-    let advice = format!("give the deploy --yes: git push -o yes REMOTE {commit:.12}:main");
-    consent_argument(has_consent, &advice)
+    if options.any(|option| option == "yes" || option == "--yes") {
+        return vec!["--yes".to_owned()];
+    }
+    consent_arguments(&[], &ConsentWay::Push { commit: commit.to_owned() })
 }
 
 /// Picks the object to deploy from git's `OLD NEW REF` lines. Tags and other branches may come along.

@@ -35,6 +35,7 @@ pub use remote::Remote;
 pub use source::Source;
 
 use nodectl_model::ClusterState;
+use nodectl_model::finding::ConsentWay;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 
 /// Open on every node while at least one SSH key is registered.
@@ -96,9 +97,11 @@ pub fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<Stri
     ]
 }
 
-/// The argument of `nodectl deploy` that lets it leave volumes behind, or else has it print `advice` on how to consent.
-pub fn consent_argument(has_consent: bool, advice: &str) -> String {
-    if has_consent { "--yes".to_owned() } else { format!("--consent-advice={advice}") }
+/// The arguments of `nodectl deploy` that accept these findings, and have it advise `way` for any other.
+pub fn consent_arguments(accepted: &[String], way: &ConsentWay) -> Vec<String> {
+    let way = serde_json::to_string(way).expect("it has only text");
+    let accepted = accepted.iter().map(|id| format!("--accept={id}"));
+    accepted.chain([format!("--consent-way={way}")]).collect()
 }
 
 /// The part of a repository to deploy. A path that ends in a file settles whether that is an app or a project.

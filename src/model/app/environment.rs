@@ -65,24 +65,18 @@ pub struct Outcome {
     pub environment: Option<Environment>,
     /// Describes a change that needs consent: `environment production with staging`.
     pub replacement: Option<String>,
+    /// Each resource that the environment inherits, and that a production app of the tenant uses.
+    pub shared: Vec<ManifestError>,
 }
 
 impl ClusterState {
     /// Points the manifest's dependencies at the apps of its environment, and decides what the release records.
-    ///
-    /// # Errors
-    /// Each resource that the environment inherits, and that a production app of the tenant uses.
-    pub fn plan_environment(
-        &self,
-        key: &AppKey,
-        manifest: &mut Manifest,
-        context: &Context,
-    ) -> Result<Outcome, Vec<ManifestError>> {
+    pub fn plan_environment(&self, key: &AppKey, manifest: &mut Manifest, context: &Context) -> Outcome {
         let selected = manifest.variant.environment.clone();
         let inferred = self.app(key).and_then(|app| self.infer_environment(app, manifest));
         let remembered = self.app(key).and_then(|app| self.environment_of(app)).or(inferred.as_ref());
         if selected.is_empty() {
-            return Ok(without_selection(remembered, manifest, context));
+            return without_selection(remembered, manifest, context);
         }
 
         let mut renamed = self.renamed_apps(&key.tenant, &selected);
@@ -94,14 +88,14 @@ impl ClusterState {
         let original = replaced_name.map_or(&manifest.variant.original, |(name, _)| name).clone();
         let production = production_apps(manifest, &original);
         let inherited = self.inherited_resources(key, manifest, &context.variables);
-        self.check_unshared(key, manifest, &production, &inherited)?;
+        let shared = self.shared_resources(key, manifest, &production, &inherited);
 
         let is_adoption = |before: &str| before.is_empty() && is_production(&selected);
         let before = remembered.map(|it| it.name.as_str()).filter(|it| *it != selected && !is_adoption(it));
         let replacement = before.map(|before| describe_replacement(before, &selected));
         let inherited = inherited.into_iter().map(|(resource, _)| resource).collect();
         let environment = Environment { name: selected, original, production, inherited };
-        Ok(Outcome { environment: Some(environment), replacement })
+        Outcome { environment: Some(environment), replacement, shared }
     }
 
     /// The outcome of a deploy without a manifest, or of an edit.
@@ -110,7 +104,7 @@ impl ClusterState {
             Some(app) => self.environment_of(app).cloned(),
             None => Some(Environment::default()),
         };
-        Outcome { environment, replacement: None }
+        Outcome { environment, ..Outcome::default() }
     }
 
     /// The warning for an environment that runs with resources of production, and has not chosen to.
@@ -151,7 +145,7 @@ impl ClusterState {
             let used = self.resources_in(key, spec);
             let resource = inherited.iter().find(|it| used.contains(*it))?;
             Some(format!(
-                "warning: {} also uses the {resource}: in [environment.{name}], name its own or the same, and deploy it",
+                "{} also uses the {resource}: in [environment.{name}], name its own or the same, and deploy it",
                 app.key.app
             ))
         };
@@ -189,13 +183,13 @@ impl ClusterState {
         apps.into_iter().map(|(original, apps)| (original.to_owned(), apps[0].to_string())).collect()
     }
 
-    fn check_unshared(
+    fn shared_resources(
         &self,
         key: &AppKey,
         manifest: &Manifest,
         production: &[String],
         inherited: &[(String, &Inherited)],
-    ) -> Result<(), Vec<ManifestError>> {
+    ) -> Vec<ManifestError> {
         let production = self.production_resources(&key.tenant, production);
         let name = &manifest.variant.environment;
 
@@ -219,7 +213,7 @@ impl ClusterState {
             errors.push(manifest.inherited_error(setting, message));
         }
         errors.sort_by_key(|error| error.line);
-        if errors.is_empty() { Ok(()) } else { Err(errors) }
+        errors
     }
 
     /// The resources that the app would get from top-level keys.
@@ -323,7 +317,7 @@ fn without_selection(remembered: Option<&Environment>, manifest: &Manifest, cont
         }
         _ => Environment { name: context.name.clone(), ..Environment::default() },
     };
-    Outcome { environment: Some(environment), replacement }
+    Outcome { environment: Some(environment), replacement, shared: Vec::new() }
 }
 
 /// The names of the other apps in the manifest that may be production.

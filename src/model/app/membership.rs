@@ -88,7 +88,7 @@ impl ClusterState {
     }
 
     /// Checks that a new or earlier release fits the other apps of its project.
-    pub(crate) fn check_project(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+    pub fn check_project(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         self.check_shared_volumes(key, spec)?;
         let Some(own) = &spec.network.project else { return Ok(()) };
         let Some(name) = own.names.first() else { return Ok(()) };

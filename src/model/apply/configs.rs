@@ -136,6 +136,33 @@ impl ClusterState {
         })
     }
 
+    /// The config sets and secrets that `spec` names and that do not exist. [`Self::configure`] stops at the first.
+    pub fn all_missing(&self, app: &AppKey, spec: &AppSpec) -> Vec<Missing> {
+        let mut missing = Vec::new();
+        for set in spec.config_sets() {
+            if self.config(&ConfigKey::of_set(&app.tenant, set)).is_none() {
+                missing.push(Missing::Set(set.clone()));
+            }
+        }
+
+        // The app's own config may replace a secret variable of the manifest.
+        let own = self.config(&ConfigKey::of_app(app));
+        let mut used = spec.clone();
+        let mut variables = spec.manifest_secrets();
+        variables.retain(|name, _| {
+            own.is_none_or(|it| !it.values.contains_key(name) && !it.secrets.contains_key(name))
+        });
+        used.secrets =
+            variables.into_iter().map(|(variable, name)| (variable, SecretRef::newest(name))).collect();
+        used.config = None;
+        for name in named_secrets(&used) {
+            if self.secret(&SecretId { tenant: app.tenant.clone(), name: name.clone() }).is_none() {
+                missing.push(Missing::Secret(name));
+            }
+        }
+        missing
+    }
+
     /// Whether a release with only the manifest's variables records their origins. That means nothing, but changes its
     /// hash, so it follows the app's present release: an unchanged deploy must not restart the app.
     fn records_manifest_origins(&self, app: &AppKey) -> bool {

@@ -48,7 +48,7 @@ impl AppKey {
 
 impl ClusterState {
     /// Refuses a release whose hosts, paths or public ports belong to another tenant or app.
-    pub(crate) fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
+    pub fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         if self.is_declared_service(key) {
             return Err(Rejection::Conflict(format!(
                 "{key} is the name of an outside service: choose another"

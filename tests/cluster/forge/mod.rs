@@ -1,6 +1,7 @@
 //! Deploys and previews from a real Gitea, whose webhooks arrive at the dashboard's host.
 
 mod ci;
+mod consents;
 mod linked;
 
 use crate::harness::{BINARY, get_at, text, wait_for};

@@ -3,6 +3,7 @@
 //! A handler reports them here, from the plan that it has decided on. Outside a dry run, nothing is kept.
 
 use nodectl_model::ClusterState;
+use nodectl_model::finding::{Finding, Level};
 use nodectl_model::ids::AppKey;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -36,6 +37,11 @@ pub(crate) fn add_effects(sentences: impl IntoIterator<Item = String>) {
 pub(crate) fn add_warnings(warnings: impl IntoIterator<Item = String>) {
     let prefixed = |text: String| format!("warning: {}", text.trim_start_matches("warning: "));
     change(|forecast| forecast.warnings.extend(warnings.into_iter().map(prefixed)));
+}
+
+/// As [`add_warnings`], for the findings that are more than notes.
+pub(crate) fn add_findings(findings: &[Finding]) {
+    add_warnings(findings.iter().filter(|finding| finding.level > Level::Note).map(Finding::sentence));
 }
 
 /// A deploy or a restore of one of these apps changes the fingerprint.

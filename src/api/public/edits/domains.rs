@@ -81,7 +81,7 @@ pub(super) fn remove_from(
 }
 
 /// Whether a route restricts access, and with it the app's own host.
-pub(super) fn is_restricted(spec: &AppSpec) -> bool {
+pub(crate) fn is_restricted(spec: &AppSpec) -> bool {
     spec.routes.iter().any(|route| route.options.restricts_access())
 }
 

@@ -1,6 +1,7 @@
 //! Prints an app's manifest, and checks that deploying it would change nothing.
 
 use super::base_release;
+use crate::public::workloads::rollout::rules::{self, Occasion};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
@@ -66,7 +67,10 @@ impl Api {
     async fn export_warning(&self, state: ClusterState, release: &Release, draft: &Draft) -> Option<String> {
         let prepare = async {
             let (manifest, image) = (draft.parse()?, self.image_of_release(release).await?);
-            self.prepare_edited(state, release.app.tenant.clone(), manifest, image, true).await
+            let mut prepared =
+                self.prepare_edited(state, release.app.tenant.clone(), manifest, image, true).await?;
+            rules::admit(&self.review(&mut prepared, Occasion::Comparison).await?, &[])?;
+            Ok::<_, Fault>(prepared)
         };
         let prepared = match prepare.await {
             Ok(prepared) => prepared,

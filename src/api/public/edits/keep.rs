@@ -10,7 +10,7 @@ use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::ids::{AppKey, Digest};
 use nodectl_model::manifest::edit::Error;
 use nodectl_model::manifest::edit::merge::{self, Image, Winner};
-use nodectl_proto::{UNDO_WARNING, v1};
+use nodectl_proto::v1;
 use std::sync::Arc;
 
 /// Every retained release has a copy.
@@ -32,6 +32,8 @@ pub(crate) enum SpecFrom {
 #[derive(Default)]
 pub(crate) struct Kept {
     pub edits: Vec<Edit>,
+    /// Those that the manifest replaces.
+    pub undone: Vec<Edit>,
     pub notes: Vec<String>,
 }
 
@@ -66,13 +68,13 @@ pub(crate) fn in_deploy(
 
     let SpecFrom::Manifest { keeps_image } = from else {
         if !discards {
-            return Ok(Kept { edits, notes: Vec::new() });
+            return Ok(Kept { edits, ..Kept::default() });
         }
         *spec = merge::without_edits(&key.app, spec, &edits, image)?;
-        return Ok(Kept { edits: Vec::new(), notes: notes("discarding", &edits) });
+        return Ok(Kept { notes: notes("discarding", &edits), ..Kept::default() });
     };
     if discards {
-        return Ok(Kept { edits: Vec::new(), notes: notes("discarding", &edits) });
+        return Ok(Kept { notes: notes("discarding", &edits), ..Kept::default() });
     }
 
     let winner = if is_from_template(api, state, key) { Winner::Override } else { Winner::Manifest };
@@ -81,8 +83,7 @@ pub(crate) fn in_deploy(
     if keeps_image { &mut merged.kept } else { &mut merged.replaced }.extend(of_image);
 
     *spec = merged.spec;
-    let ended = |edit: &Edit| format!("{UNDO_WARNING}it changes {}", edit.key());
-    Ok(Kept { notes: merged.replaced.iter().map(ended).collect(), edits: merged.kept })
+    Ok(Kept { edits: merged.kept, undone: merged.replaced, notes: Vec::new() })
 }
 
 impl Kept {
@@ -134,10 +135,9 @@ pub(crate) fn basis(state: &ClusterState, key: &AppKey, from: SpecFrom) -> Optio
     Some(Basis { is_manifest, ..basis })
 }
 
-/// The warnings among a deploy's notes.
-pub(crate) fn warnings(notes: &[String]) -> Vec<String> {
-    let warnings = notes.iter().filter_map(|note| note.strip_prefix("warning: "));
-    warnings.take(WARNINGS_MAX).map(shortened).collect()
+/// The part of a deploy's warnings that its release remembers.
+pub(crate) fn warnings(sentences: &[String]) -> Vec<String> {
+    sentences.iter().take(WARNINGS_MAX).map(|text| shortened(text)).collect()
 }
 
 /// The source that a client describes, without credentials.

@@ -2,12 +2,11 @@
 
 use super::domains::{self, NewDomains};
 use super::{base_release, keep};
-use crate::public::workloads::rollout::deploy::{Prepared, content_hash};
+use crate::public::workloads::rollout::deploy::content_hash;
 use crate::public::workloads::rollout::plan::{foresee, image_difference, to_plan_differences};
-use crate::public::workloads::rollout::refusals::capacity;
-use crate::public::workloads::rollout::refusals::exposed_routes;
-use crate::public::workloads::rollout::refusals::left_volumes;
+use crate::public::workloads::rollout::prepare::Prepared;
 use crate::public::workloads::rollout::route_change;
+use crate::public::workloads::rollout::rules::{self, Occasion};
 use crate::public::workloads::status::show;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError};
@@ -17,9 +16,9 @@ use nodectl_model::app::describe::differences;
 use nodectl_model::app::edit::{Basis, Edit, Metadata};
 use nodectl_model::app::{App, AppSpec, Release};
 use nodectl_model::command::{Action, Rejection, Reply};
+use nodectl_model::finding::{self, Finding};
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::edit::Draft;
-use nodectl_model::routes::exposure::Occasion;
 use nodectl_proto::v1::{self, rolled_app::What};
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +50,7 @@ pub(super) struct Edited {
 /// An edit that is ready to be proposed.
 struct Plan {
     prepared: Prepared,
+    findings: Vec<Finding>,
     /// Everything but the rollout.
     reply: v1::EditReply,
     base: Arc<Release>,
@@ -76,7 +76,7 @@ impl Api {
         }
 
         let mut reply = self.edit_app(key, &Change::Redeploy, options).await?.reply;
-        reply.notes.extend(warning);
+        reply.notes.extend(warning.map(|text| Finding::warning(key, text).to_note()));
         if let Some(v1::RolledApp { what: Some(What::Started(started)), .. }) = &reply.rollout {
             reply.notes.extend(self.restart_exited(key, started.deployment).await);
         }
@@ -123,10 +123,11 @@ impl Api {
 
         // A mistake is reported before any waiting.
         let plan = self.plan_edit(&mut transaction, key, change, options.force || options.dry_run).await?;
-        let Plan { prepared, mut reply, base, is_stopped } = plan;
-        left_volumes::check(&prepared, options.leave_volumes || options.dry_run)?;
-        exposed_routes::check(&prepared, Occasion::Edit)?;
-        Box::pin(self.check_health_hosts(&prepared)).await?;
+        let Plan { prepared, mut findings, mut reply, base, is_stopped } = plan;
+        // A dry run shows the findings that need consent.
+        findings.retain(|finding| finding.is_refusal() || !options.dry_run);
+        rules::admit(&findings, &options.accepted())?;
+
         let amendment = route_change::plan_amendment(&prepared);
         let is_amendment = amendment.is_some();
         let Prepared { action, spec, image, urls, state, .. } = prepared;
@@ -136,11 +137,6 @@ impl Api {
             reply.rollout =
                 self.rollout_to_join(&state, key).filter(|_| !reply.changed && options.wait_ms == 0);
             return Ok(reply.rollout.is_some().then_some(Edited { reply, spec }));
-        }
-        let keeps_instances = route_change::changed_release(&state, key, &image, &spec).is_some();
-        if reply.changed && !is_stopped && !keeps_instances {
-            capacity::check_capacity(&state, key, &action, "`nodectl node ls` shows the free capacity")
-                .await?;
         }
 
         let what = if !reply.changed {
@@ -216,8 +212,6 @@ impl Api {
             other => other,
         })?;
 
-        nodectl_forge::confine::check_nothing_omitted(&prepared.notes)?;
-
         // Config changes that wait for a deploy are rolled out too, but they are not edits.
         let state = &prepared.state;
         let configured =
@@ -231,37 +225,15 @@ impl Api {
             check_stopped(app, &base, &prepared)?;
         }
 
-        let mut listed = differences(Some(&base.spec), &prepared.spec);
-        listed.splice(0..0, image_difference(Some(&base.image), &prepared.image));
-        let is_relevant = |note: &&String| {
-            note.starts_with("warning: ") || note.starts_with(nodectl_proto::NEW_VOLUME_NOTE)
-        };
-        let mut notes: Vec<String> = prepared.notes.iter().filter(is_relevant).cloned().collect();
-        notes.extend(
-            unscaled.iter().map(|process| format!("{process}: this replaces the count from `nodectl scale`")),
-        );
-        notes.extend(hidden_variables(&base.spec, &prepared.spec, key));
-        let is_open = !prepared.spec.network.is_private && !domains::is_restricted(&prepared.spec);
-        if is_open && domains::is_restricted(&base.spec) {
-            notes.push(format!(
-                "warning: no route restricts access any more, so app {key} is open to everyone"
-            ));
-        }
-        let reply = match changed {
-            true => v1::EditReply {
-                changed,
-                differences: to_plan_differences(listed, false),
-                notes,
-                ..Default::default()
-            },
-            false => v1::EditReply::default(),
-        };
-
         let edits = match is_redeploy {
             true => state.edits_of(&base),
             false => state.edits_after(&base, (&image_name, &prepared.image), &prepared.spec),
         };
         let rebased_edits = keep::rebased_edits(&base, &prepared.spec);
+        let scale_notes: Vec<String> = unscaled
+            .iter()
+            .map(|process| format!("{process}: this replaces the count from `nodectl scale`"))
+            .collect();
         let is_stopped = app.stopped;
         let keeps_instances = state.is_route_change(&base, &prepared.image, &prepared.spec);
         if let Action::Deploy { spec, .. } = &mut prepared.action {
@@ -272,7 +244,7 @@ impl Api {
                 edits,
                 rebased_edits,
                 source,
-                warnings: keep::warnings(&reply.notes),
+                warnings: Vec::new(),
                 tasks_mount_volumes: spec.metadata.tasks_mount_volumes,
                 job_processes: spec.metadata.job_processes.clone(),
                 environment: spec.metadata.environment.clone(),
@@ -280,7 +252,15 @@ impl Api {
                 is_port_assumed: keeps_instances && base.spec.metadata.is_port_assumed,
             });
         }
-        Ok(Plan { prepared, reply, base, is_stopped })
+
+        let occasion = if changed { Occasion::Edit } else { Occasion::Comparison };
+        let findings = self.review(&mut prepared, occasion).await?;
+        let mut reply = v1::EditReply::default();
+        if changed {
+            reply = describe_change(&base, &prepared, &findings);
+            reply.notes.extend(scale_notes);
+        }
+        Ok(Plan { prepared, findings, reply, base, is_stopped })
     }
 
     /// The manifest of `base` with the change.
@@ -362,14 +342,17 @@ fn check_stopped(app: &App, base: &Release, prepared: &Prepared) -> Result<(), F
     )))
 }
 
-/// Warns of the changed variables of `[env]` that the app's config overrides.
-fn hidden_variables(before: &AppSpec, after: &AppSpec, key: &AppKey) -> Vec<String> {
-    let changed =
-        after.manifest_env().iter().filter(|(name, value)| before.manifest_env().get(*name) != Some(*value));
-    let hidden = changed.filter(|(name, _)| after.origin(name) == nodectl_model::app::config::Origin::App);
-    hidden
-        .map(|(name, _)| {
-            format!("warning: the app's config overrides {name}: see `nodectl config unset {name} -a {key}`")
-        })
-        .collect()
+/// The author of an edit has written no manifest, so the notes on its defaults are left out.
+fn describe_change(base: &Release, prepared: &Prepared, findings: &[Finding]) -> v1::EditReply {
+    let mut listed = differences(Some(&base.spec), &prepared.spec);
+    listed.splice(0..0, image_difference(Some(&base.image), &prepared.image));
+    let relevant = findings.iter().filter(|finding| finding.needs_attention());
+
+    v1::EditReply {
+        changed: true,
+        differences: to_plan_differences(listed, false),
+        notes: finding::notes(relevant.clone()),
+        findings: relevant.map(v1::Finding::from).collect(),
+        ..Default::default()
+    }
 }

@@ -75,7 +75,7 @@ impl Api {
         let app = authorized_app(&request.tenant, &request.app)?;
         state.check_outside_effect("use forges")?;
         check_connectable(state, &app)?;
-        let leave_volumes_commit = options::leave_volumes_commit(state, &request)?;
+        let consent = options::consent(state, &request)?;
 
         // Credentials that cannot be read must not take the options with them.
         let mut previous = self.forge().access(state, &app).ok().or_else(|| {
@@ -90,7 +90,7 @@ impl Api {
             && let Some(mut access) =
                 previous.take_if(|it| it.connection.is_active(state, &app, self.store.now()))
         {
-            access.connection.leave_volumes_commit = leave_volumes_commit;
+            access.connection.consent = consent;
             // A repeated deploy keeps the connection with the member who made it.
             let reply = v1::ConnectRepositoryReply::default();
             return Ok(Planned { access, previous: None, is_redeploy: true, reply });
@@ -106,7 +106,7 @@ impl Api {
 
         let (request, notes) = options::with_kept_options(request, previous.as_ref())?;
         let (mut access, remote) = read_request(&app, &request, previous.as_ref())?;
-        access.connection.leave_volumes_commit = leave_volumes_commit;
+        access.connection.consent = consent;
         let mut reply = v1::ConnectRepositoryReply { notes, ..Default::default() };
         try_repository(state, &mut access, &request, &mut reply).await?;
         find_api(state, &mut access, &remote, &request, &mut reply.notes).await?;

@@ -5,10 +5,14 @@ use super::options_view;
 use crate::Fault;
 use crate::public::forge::webhook;
 use nodectl_forge::access::Access;
-use nodectl_forge::records::Connection;
+use nodectl_forge::records::{CommitConsent, Connection};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_8;
+use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_proto::v1;
+
+/// They are stored with the connection, and become arguments of a process.
+const FINDINGS_MAX: usize = 100;
+const FINDING_BYTES_MAX: usize = 300;
 
 #[rustfmt::skip]
 const OPTIONS: [&str; 14] = [
@@ -41,33 +45,47 @@ pub(super) fn with_kept_options(
 
 /// Whether the request only asks to deploy the branch again.
 pub(super) fn changes_nothing(request: &v1::ConnectRepositoryRequest) -> bool {
-    let (tenant, app) = (request.tenant.clone(), request.app.clone());
-    let preview_options = request.preview_options.as_ref().map(|_| v1::PreviewOptions::default());
-    let leave_volumes_commit = request.leave_volumes_commit.clone();
-    *request
-        == v1::ConnectRepositoryRequest {
-            tenant,
-            app,
-            preview_options,
-            leave_volumes_commit,
-            ..Default::default()
-        }
+    let bare = v1::ConnectRepositoryRequest {
+        tenant: request.tenant.clone(),
+        app: request.app.clone(),
+        preview_options: request.preview_options.as_ref().map(|_| v1::PreviewOptions::default()),
+        ..Default::default()
+    };
+    request.without_consent() == bare
 }
 
-/// The commit whose deploy may leave volumes behind. Unlike an option, it is not kept by a later request.
-pub(super) fn leave_volumes_commit(
+/// The request's consent for one commit. Unlike an option, it is not kept by a later request.
+pub(super) fn consent(
     state: &ClusterState,
     request: &v1::ConnectRepositoryRequest,
-) -> Result<Option<String>, Fault> {
-    let digits = &request.leave_volumes_commit;
-    if digits.is_empty() {
-        return Ok(None);
+) -> Result<CommitConsent, Fault> {
+    let accepted = request.accepted();
+    let mut commits = request.consent_commits();
+    if accepted.is_empty() && commits.is_empty() {
+        return Ok(CommitConsent::default());
     }
-    if !(7..=64).contains(&digits.len()) || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Err(Fault::Invalid("--leave-volumes takes a commit id of at least 7 digits".into()));
+
+    let is_commit = |digits: &String| {
+        (7..=64).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+    };
+    if commits.len() != 1 || !commits.iter().all(is_commit) {
+        return Err(Fault::Invalid(
+            "a consent is for one commit: give its id, with at least 7 digits".into(),
+        ));
     }
-    state.require_level(LEVEL_8, "--leave-volumes")?;
-    Ok(Some(digits.to_ascii_lowercase()))
+    let is_id = |id: &String| (1..=FINDING_BYTES_MAX).contains(&id.len()) && !id.contains(char::is_control);
+    if !(1..=FINDINGS_MAX).contains(&accepted.len()) || !accepted.iter().all(is_id) {
+        return Err(Fault::Invalid(format!(
+            "accept 1 to {FINDINGS_MAX} findings, each with an id of at most {FINDING_BYTES_MAX} bytes"
+        )));
+    }
+
+    let commit = commits.pop_first();
+    if request.accepted_findings.is_empty() {
+        return Ok(CommitConsent { commit, accepted_findings: Vec::new() });
+    }
+    state.require_level(LEVEL_9, "--accept")?;
+    Ok(CommitConsent { commit, accepted_findings: accepted })
 }
 
 fn complete(request: &mut v1::ConnectRepositoryRequest, old: &Connection, has_token: bool) -> Vec<String> {

@@ -6,6 +6,7 @@ use crate::{Fault, auth};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use nodectl_base::background;
+use nodectl_model::finding::ConsentWay;
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_proto::v1::{self, git_deploys_server::GitDeploys};
 use tokio::sync::{mpsc, oneshot};
@@ -85,8 +86,7 @@ impl PushGate {
         let mut arguments = git::source_arguments(&remote.url, &request.reference, &subdirectory);
         arguments.extend(request.port.iter().map(|port| format!("--port={port}")));
         arguments.extend(request.env.iter().map(|(name, value)| format!("--env={name}={value}")));
-        let advice = "tick the box that leaves volumes behind (--yes; leave_volumes in the API)";
-        arguments.push(git::consent_argument(request.leave_volumes, advice));
+        arguments.extend(git::consent_arguments(&request.accepted(), &ConsentWay::Form));
 
         let exempt = auth::is_administrator().then(|| (remote.host.clone(), remote.port));
         let destinations =

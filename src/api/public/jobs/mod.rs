@@ -2,10 +2,8 @@
 
 mod control;
 mod show;
-mod upstream;
 
 pub(crate) use show::explain;
-pub(crate) use upstream::check_deploy;
 
 use crate::public::dry_runs::forecast;
 use crate::public::workloads::target;

@@ -8,6 +8,7 @@ use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
+use nodectl_model::finding::Finding;
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::operation::project_rollout::{ProjectRollout, Service, State};
 use nodectl_model::operation::{Operation, Plan};
@@ -95,9 +96,7 @@ async fn rehearse(api: &Api, project: &AppKey, request: &v1::ProjectRolloutReque
         let Some(deploy) = service.deploy.clone() else { continue };
         let deploy = v1::DeployRequest { tenant: project.tenant.to_string(), ..deploy };
         match Box::pin(api.deploy_app(deploy)).await {
-            Ok(reply) => {
-                forecast::add_warnings(reply.notes.into_iter().filter(|it| it.starts_with("warning: ")))
-            }
+            Ok(reply) => forecast::add_findings(&Vec::from_iter(reply.findings.iter().map(Finding::from))),
             Err(fault) => {
                 // The operation may still succeed, once the services before this one run.
                 forecast::add_effects([format!("{} is deployed, unless it is refused then.", service.app)]);

@@ -343,7 +343,7 @@ impl Comparison {
             }
 
             // An orphan of an earlier update has been checked then.
-            if self.message.leave_volumes
+            if self.message.accepted().iter().any(|id| id == nodectl_model::finding::code::LEFT_VOLUME)
                 || patch.is_some_and(|it| !it.keys.contains("volumes"))
                 || (app.is_none() && !self.is_update)
             {

@@ -73,7 +73,7 @@ impl Api {
             keeps_stopped: wanted.is_empty() && !is_update,
             keeps_digests: !is_update && !message.pull,
             moves_all_tags: message.update,
-            leaves_volumes: message.leave_volumes,
+            accepted_findings: message.accepted(),
             is_dry_run: false,
         };
 

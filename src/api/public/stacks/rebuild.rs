@@ -211,7 +211,7 @@ impl Api {
                 Box::pin(self.prefetch_for_rollout(&state, key, &record.digest, &spec)).await?;
             }
 
-            let warnings = self.replacement_notes(&state, key, None, &|_| true).await;
+            let warnings = self.replacement_notes(&state, key, &|_| true).await;
             match self.propose_with_baselines(action.clone()).await {
                 Ok(Applied::Deployed { release, deployment, reused }) => {
                     self.move_build_names(&state, &base, &record).await;

@@ -3,11 +3,13 @@
 use super::rollout::redeploy;
 use super::rollout::refusals::{capacity, privileges};
 use super::rollout::reports::socket_io;
+use super::rollout::rules::notices::reverted;
 use super::status::watch::{Progress, Query, StatusWatch};
 use super::target;
 use crate::stream::Reply;
 use crate::{Api, Fault, View, auth, tenant};
 use nodectl_model::command::{self, Action};
+use nodectl_model::finding;
 use nodectl_model::ids::{AppKey, DeploymentId, ReleaseNumber};
 use nodectl_model::instance::Instance;
 use nodectl_model::manifest::COUNT_MAX;
@@ -221,8 +223,8 @@ impl v1::apps_server::Apps for Api {
 
         let (app, mut notes) = self.find(read_view).await?;
         let is_surplus = |it: &Instance| counts.get(&it.process).is_some_and(|count| it.slot > *count);
-        notes.extend(self.replacement_notes(&self.store.view().state, &app, None, &is_surplus).await);
-        notes.extend(super::rollout::reports::reverted::warning(&self.store.view().state, &app));
+        notes.extend(self.replacement_notes(&self.store.view().state, &app, &is_surplus).await);
+        notes.extend(reverted::find(&self.store.view().state, &app).map(|it| it.to_note()));
         let state = self.store.view().state;
         if let Some(release) = state.app(&app).and_then(|app| target::release_of(&state, app)) {
             let sticky = socket_io::warning(&*self.host, &release.image, &release.spec, |name, _| {
@@ -262,8 +264,8 @@ impl v1::apps_server::Apps for Api {
         };
         let app = self.find(read_view).await?;
         let is_restarted = |instance: &Instance| target::matches(&target, instance);
-        let mut notes = self.replacement_notes(&self.store.view().state, &app, None, &is_restarted).await;
-        notes.extend(super::rollout::reports::reverted::warning(&self.store.view().state, &app));
+        let mut notes = self.replacement_notes(&self.store.view().state, &app, &is_restarted).await;
+        notes.extend(reverted::find(&self.store.view().state, &app).map(|it| it.to_note()));
         let outdated = redeploy::outdated_secrets_warning(&self.store.view().state, &app);
         notes.extend(outdated.map(|text| format!("warning: {text}")));
         let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };
@@ -286,7 +288,7 @@ impl v1::apps_server::Apps for Api {
             app: target::app_name(&request.get_ref().app)?,
         };
         auth::check_app(&key)?;
-        let notes = self.replacement_notes(&self.store.view().state, &key, None, &|_| true).await;
+        let notes = self.replacement_notes(&self.store.view().state, &key, &|_| true).await;
         let reply = self.change_app(request, |app| Action::SetStopped { app, stopped: true }).await?;
         Ok(reply.map(|reply| v1::ChangeReply { notes, ..reply }))
     }
@@ -300,7 +302,10 @@ impl v1::apps_server::Apps for Api {
         self.wait_for_routes(reply.get_ref().index).await;
 
         let state = self.store.view().state;
-        reply.get_mut().notes.extend(super::storage::volume_warnings::opened_by_tasks(&state, &key));
+        reply
+            .get_mut()
+            .notes
+            .extend(finding::notes(&super::storage::volume_warnings::opened_by_tasks(&state, &key)));
         if reply.get_ref().changed {
             reply.get_mut().notes.extend(redeploy::pending_config_warning(&state, &key));
         }

@@ -96,7 +96,7 @@ async fn repeating_an_unencrypted_password_makes_no_release() {
     // Version 0.7 stored both as they were given.
     let shop = AppKey { tenant: tenant("billing"), app: AppName::new("shop").unwrap() };
     let values = [("API_KEY".to_owned(), Some(PASSWORD.to_owned()))].into();
-    world.propose(Action::SetConfig { key: ConfigKey::of_app(&shop), values });
+    world.apply(Action::SetConfig { key: ConfigKey::of_app(&shop), values });
     deployer.ok("Apps/Deploy", deploying(&format!("app = 'shop'\nenv.ADMIN_PASSWORD = '{PASSWORD}'"))).await;
 
     deployer.ok("Config/Change", change.clone()).await;

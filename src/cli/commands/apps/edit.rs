@@ -10,7 +10,7 @@ use crate::output::{Out, OutputArguments, plain};
 use crate::target::{choose_app, parse_app};
 use crate::{confirm, views};
 use clap::Args;
-use nodectl_proto::UNMOUNT_WARNING;
+use nodectl_model::finding::{self, Finding, Level};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{AppRequest, EditOptions, EditReply, EditRequest};
 use serde::Serialize;
@@ -130,19 +130,23 @@ async fn change(
         let options = Some(EditOptions { dry_run: true, ..args.options() });
         let preview =
             edits.set(request_within(EditRequest { options, ..message.clone() }, DEPLOY_WITHIN)).await;
-        let mut warnings = preview.map_err(from_status)?.into_inner().notes;
-        warnings.retain(|note| note.starts_with(UNMOUNT_WARNING));
+        let warnings = notes_of(&preview.map_err(from_status)?.into_inner(), Level::NeedsConsent);
         if !warnings.is_empty() {
             confirm::warn(&warnings);
             message.options = Some(EditOptions { leave_volumes: true, ..args.options() });
             consent = confirm::plan(client, rpc::edits::SET, &message, "change it anyway?", |it| {
-                confirm::other_warnings(it.notes)
+                notes_of(&it, Level::Warning)
             })
             .await?;
         }
     }
 
     args.finish(&out, client, edits.set(consent.attach(request_within(message, DEPLOY_WITHIN)))).await
+}
+
+fn notes_of(reply: &EditReply, level: Level) -> Vec<String> {
+    let findings: Vec<Finding> = reply.findings.iter().map(Finding::from).collect();
+    finding::notes(findings.iter().filter(|finding| finding.level == level))
 }
 
 impl EditArguments {

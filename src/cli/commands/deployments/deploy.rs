@@ -2,10 +2,12 @@
 //! starts the rollout. `deploy_watch.rs` follows it. The server interprets the manifest.
 
 use super::choice::{self, Mode};
+use super::consent::Answers;
 use super::deploy_plan;
 use super::deploy_request::request_with_report;
 use super::deploy_source::{Cloned, check_out};
 use super::deploy_watch::{self, Rollout};
+use super::plan::{self, DeployFlags, PlanArguments};
 use super::unused::Report;
 use super::{dry_run, platforms};
 use crate::client::{Client, request_within};
@@ -17,6 +19,7 @@ use crate::output::{Out, OutputArguments, Tone};
 use crate::target::parse_app;
 use crate::views;
 use clap::{Args, ValueHint};
+use nodectl_model::finding::{ConsentWay, code};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, DeployRequest};
 use std::path::PathBuf;
@@ -76,6 +79,9 @@ pub struct SourceArguments {
     /// The choice for the release to remember; see [`v1::AppSource::choice`].
     #[arg(skip)]
     pub choice: String,
+    /// Set if the app is planned by itself before its build; see `preflight.rs`.
+    #[arg(skip)]
+    pub answers: Option<Box<Answers>>,
     /// Set once `--repo` is cloned.
     #[arg(skip)]
     pub cloned: Option<Cloned>,
@@ -118,9 +124,9 @@ pub struct DeployArguments {
     // A push passes it. Unlike the flag above, it spares the apps that joined the project with a manifest.
     #[arg(long, hide = true)]
     pub remove_deleted_services: bool,
-    // A server passes it in place of `--yes` when it deploys a commit. It says how a person consents to leaving a volume.
-    #[arg(long, hide = true)]
-    pub consent_advice: Option<String>,
+    // A server passes it, as JSON, when it deploys a commit.
+    #[arg(long, hide = true, value_parser = |json: &str| serde_json::from_str::<ConsentWay>(json).map(Box::new))]
+    pub consent_way: Option<Box<ConsentWay>>,
     // A server passes it to plan the deploy of a commit; see `dry_run.rs`.
     #[arg(long, hide = true)]
     pub dry_run_to: Option<PathBuf>,
@@ -130,6 +136,9 @@ pub struct DeployArguments {
     /// With `dry_run_to`: the steps that would have preceded the deploy's request.
     #[arg(skip)]
     pub earlier: Vec<v1::DryRunRequest>,
+    /// Show the plan without deploying, as `nodectl plan` does
+    #[arg(long)]
+    pub dry_run: bool,
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,
@@ -142,6 +151,9 @@ pub struct DeployArguments {
     /// Deploy even if it removes a process, route or volume, undoes an edit, replaces an environment, or instances cannot be placed yet
     #[arg(short, long)]
     pub yes: bool,
+    /// Consent to only this finding of the plan: CODE:SUBJECT, or CODE for all subjects (repeatable)
+    #[arg(long, value_name = "FINDING")]
+    pub accept: Vec<String>,
     #[command(flatten)]
     pub output: OutputArguments,
 }
@@ -153,17 +165,16 @@ impl DeployArguments {
         Self { what, force: true, yes: true, ..Self::default() }
     }
 
-    /// Returns if the deploy may proceed. That of a commit waits for capacity, since its author passes no flags.
-    pub(crate) fn confirm(&self, out: &Out, plan: &v1::PlanReply) -> anyhow::Result<()> {
-        match self.consent_advice.as_deref() {
-            _ if self.yes => Ok(()),
-            None => deploy_plan::confirm(out, plan),
-            advice if !plan.environment_replacement.is_empty() => {
-                Err(crate::confirm::refuse_to_replace(plan, advice).into())
-            }
-            Some(_) if plan.left_volumes.is_empty() => Ok(()),
-            advice => Err(crate::confirm::refuse_to_leave(&plan.left_volumes, advice).into()),
-        }
+    pub(crate) fn answers(&self) -> Answers {
+        let way = self.consent_way.as_deref().cloned();
+        Answers { yes: self.yes, accepted: self.accept.clone(), way, has_accept_flag: true }
+    }
+
+    fn into_plan(self) -> PlanArguments {
+        let flags =
+            DeployFlags { force: self.force, remove_orphans: self.remove_orphans, answers: self.answers() };
+        let Self { what, compose, template, output, .. } = self;
+        PlanArguments { what, compose, template, of_deploy: Some(flags), output, ..PlanArguments::default() }
     }
 
     fn check_project_flags(&self) -> anyhow::Result<()> {
@@ -185,8 +196,13 @@ pub async fn run(
     client: Client,
     leaves_on_interrupt: bool,
 ) -> anyhow::Result<ExitCode> {
+    if args.dry_run {
+        return Box::pin(plan::run(args.into_plan(), client)).await.map(|()| ExitCode::SUCCESS);
+    }
+
     let out = Out::new(args.output).surviving_reader();
-    args.what.build.deploy_environment.replace = args.yes;
+    args.what.build.deploy_environment.replace = args.answers().may_accept(code::REPLACED_ENVIRONMENT);
+    args.what.answers = Some(Box::new(args.answers()));
     if args.dry_run_to.is_some() {
         args.what.build.is_plan = true;
         args.what.build.skips_build = true;
@@ -197,7 +213,9 @@ pub async fn run(
     if let Some(message) = args.template.request(&args.what, &args.compose)? {
         args.check_project_flags()?;
         let DeployArguments { yes, force, detach, remove_orphans, .. } = args;
-        let message = v1::DeployProjectRequest { yes, force, detach, remove_orphans, ..message };
+        let accepted_findings = args.accept.clone();
+        let message =
+            v1::DeployProjectRequest { yes, force, detach, remove_orphans, accepted_findings, ..message };
         return Box::pin(projects::template::deploy(&out, message, &client))
             .await
             .map(|()| ExitCode::SUCCESS);
@@ -250,29 +268,29 @@ async fn deploy_app(
     let message = request_with_report(&args.what, &client, out, &mut notes, unused).await?;
     // In text, they come last.
     notes.extend(unused.notes().filter(|_| out.is_json()));
-    let message = DeployRequest { force: args.force, ..message };
+    let mut message = DeployRequest { force: args.force, ..message };
+    let answers = args.answers();
 
     // `Apps/Plan` knows only the present state. The dry run makes the same checks.
     if !args.earlier.is_empty() {
-        let message = DeployRequest { leave_volumes: args.yes, ..message };
+        answers.accepted.iter().for_each(|id| message.accept(id));
         return dry_run::write(args, &client, rpc::apps::DEPLOY, &message, notes).await;
     }
 
     // Planning rejects an invalid request before anything changes.
-    let plan = deploy_plan::fetch(&client, out, message.clone()).await?;
+    let plan = deploy_plan::fetch(&client, out, message.clone(), &answers).await?;
     deploy_plan::check_tag(&plan.tag_refusal)?;
 
     notes.extend(plan.notes.iter().cloned());
     deploy_plan::show(out, &plan, &notes)?;
-    let mut message = DeployRequest { leave_volumes: args.yes || !plan.left_volumes.is_empty(), ..message };
-    message.replace_environment |= !plan.environment_replacement.is_empty();
+    message.accept_plan(&plan);
     message.use_planned_image(&plan);
 
     let mut consent = crate::confirm::Consent::default();
-    if !args.yes && crate::confirm::is_interactive(out) && deploy_plan::needs_consent(&plan) {
+    if crate::confirm::is_interactive(out) && answers.leave_question(&plan) {
         consent = crate::confirm::hold(&client, rpc::apps::DEPLOY, &message).await?;
     }
-    args.confirm(out, &plan)?;
+    answers.confirm(out, &plan)?;
     if args.dry_run_to.is_some() {
         return dry_run::write(args, &client, rpc::apps::DEPLOY, &message, notes).await;
     }

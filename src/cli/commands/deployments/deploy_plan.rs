@@ -1,21 +1,32 @@
-//! Previews a deploy's changes and asks for confirmation when needed.
+//! Has the server plan a deploy, and shows the plan. `consent.rs` decides whether the deploy goes on.
 
+use super::consent::Answers;
 use super::deploy::DEPLOY_WITHIN;
 use crate::client::{Client, request_within};
-use crate::confirm::{is_interactive, refuse_to_leave, refuse_to_replace};
+use crate::confirm::is_interactive;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, Tone, plain, say};
 use crate::views::{DeployLine, Plan};
+use nodectl_model::command::Rejection;
+use nodectl_model::finding::{Finding, Level};
 use nodectl_proto::v1::{DeployRequest, PlanDifference, PlanReply};
-use nodectl_proto::{UNDO_WARNING, UNMOUNT_WARNING};
-use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
+use tonic::Code;
 
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Has the server plan a deploy. That takes minutes if it pulls a large image whose tag has moved.
-pub async fn fetch(client: &Client, out: &Out, message: DeployRequest) -> anyhow::Result<PlanReply> {
+///
+/// # Errors
+/// As [`check_refusals`].
+pub async fn fetch(
+    client: &Client,
+    out: &Out,
+    message: DeployRequest,
+    answers: &Answers,
+) -> anyhow::Result<PlanReply> {
+    let message = DeployRequest { reports_refusals: true, ..message };
     let mut apps = client.apps().await?;
     let mut call = std::pin::pin!(apps.plan(request_within(message, DEPLOY_WITHIN)));
     let reply = tokio::select! {
@@ -25,7 +36,32 @@ pub async fn fetch(client: &Client, out: &Out, message: DeployRequest) -> anyhow
             call.await
         }
     };
-    Ok(reply.map_err(from_status)?.into_inner())
+
+    let reply = reply.map_err(from_status)?.into_inner();
+    check_refusals(&reply, answers, out.is_json())?;
+    Ok(reply)
+}
+
+/// Fails with every refusal of a plan or a batch. It also reports the warnings, and the consents that `answers` lack, so
+/// that the next attempt meets nothing new.
+pub fn check_refusals(reply: &PlanReply, answers: &Answers, is_json: bool) -> Result<(), Failure> {
+    let Some(rejection) = reply.rejection() else { return Ok(()) };
+    let findings: Vec<Finding> = reply.plans().iter().flat_map(PlanReply::all_findings).collect();
+    if !is_json {
+        for finding in findings.iter().filter(|it| matches!(it.level, Level::Warning | Level::NeedsConsent)) {
+            say(Tone::Warn, &plain(&finding.to_note()));
+        }
+    }
+
+    let kind = match rejection {
+        Rejection::Conflict(_) => Code::FailedPrecondition,
+        Rejection::Invalid(_) => Code::InvalidArgument,
+        Rejection::NotFound(_) => Code::NotFound,
+    };
+    let open: Vec<Finding> = reply.plans().iter().flat_map(|plan| answers.open_findings(plan)).collect();
+    let hint =
+        (!open.is_empty()).then(|| format!("the deploy also needs consent: {}", answers.advice(&open)));
+    Err(Failure { findings, hint, ..Failure::new(rejection.to_string()).kind(kind) })
 }
 
 /// Fails if the registry did not answer for an app that has no other change.
@@ -46,104 +82,6 @@ pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()>
     notes.iter().for_each(|note| out.note(note));
     out.line(headline(plan))?;
     show_differences(out, &plan.differences)
-}
-
-/// Returns if the deploy may proceed. On a terminal, asks for confirmation only for likely mistakes: a
-/// removed process, route or volume, an undone edit, or instances that cannot be placed. A script needs `--yes` to
-/// leave a volume behind, and for unplaced instances, since that rollout would wait and fail at its deadline.
-///
-/// # Errors
-/// The deploy was declined or refused; nothing was changed.
-pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
-    if !is_interactive(out) && !plan.left_volumes.is_empty() {
-        return Err(refuse_to_leave(&plan.left_volumes, None).into());
-    }
-
-    if !plan.environment_replacement.is_empty() {
-        if !is_interactive(out) {
-            return Err(refuse_to_replace(plan, None).into());
-        }
-        crate::confirm::require(&format!("replace {} in app {}?", plan.environment_replacement, plan.app))?;
-    }
-
-    let gone = taken_away(plan);
-    let undoes_edits = undoes_edits(plan);
-    if gone.is_empty() && plan.unplaced.is_empty() && !undoes_edits {
-        return Ok(());
-    }
-    if !is_interactive(out) || plan.refuses_unplaced {
-        return match &plan.unplaced[..] {
-            [] => Ok(()),
-            unplaced => Err(Failure::new(format!("not deployed: {}", plain(&unplaced.join("; "))))
-                .hint(unplaced_hint(plan))
-                .into()),
-        };
-    }
-
-    for line in &plan.unplaced {
-        say(Tone::Bad, &format!("unschedulable: {}", plain(line)));
-    }
-    if !gone.is_empty() {
-        say(Tone::Warn, &format!("this removes {}", plain(&gone.join(", "))));
-    }
-    if undoes_edits {
-        say(Tone::Warn, "this undoes changes that were made without the manifest");
-    }
-    if prompt_yes_no("deploy anyway? [y/N] ")? {
-        return Ok(());
-    }
-
-    Err(Failure::new("nothing was changed").into())
-}
-
-/// Whether [`confirm`] asks a person a question.
-pub fn needs_consent(plan: &PlanReply) -> bool {
-    let is_risky = !taken_away(plan).is_empty() || !plan.unplaced.is_empty() || undoes_edits(plan);
-    (is_risky || !plan.environment_replacement.is_empty()) && !plan.refuses_unplaced
-}
-
-fn undoes_edits(plan: &PlanReply) -> bool {
-    plan.notes.iter().any(|note| note.starts_with(UNDO_WARNING))
-}
-
-/// More capacity elsewhere does not help an instance that its volumes pin to a node.
-fn unplaced_hint(plan: &PlanReply) -> String {
-    let is_pinned = |line: &String| line.contains("its data is on") || line.contains("its volumes are on");
-    let (advice, waits) = if plan.unplaced.iter().all(is_pinned) {
-        (
-            "an instance runs only on the node that has its volumes (`nodectl volume ls`, `nodectl volume move`)",
-            "waits",
-        )
-    } else {
-        ("request fewer resources or add capacity (`nodectl why`, `nodectl node ls`)", "waits for capacity")
-    };
-
-    if plan.refuses_unplaced {
-        return format!("nothing was changed; {advice}.\nthe release command runs only if the instances fit");
-    }
-    format!("nothing was changed; {advice}.\n--yes deploys anyway and {waits} until the deadline")
-}
-
-/// Processes, routes and volume mounts that the new release does not have any more.
-pub fn taken_away(plan: &PlanReply) -> Vec<String> {
-    let lost =
-        plan.differences.iter().filter(|change| change.after.is_none()).map(|change| change.key.as_str());
-    let mut gone = BTreeSet::new();
-    for key in lost {
-        if let Some(route) = key.strip_prefix("route.") {
-            gone.insert(format!("the route {route}"));
-        // Every process has a command, if only the image's default.
-        } else if let Some(process) =
-            key.strip_prefix("process.").and_then(|key| key.strip_suffix(".command"))
-        {
-            gone.insert(format!("the process {process}"));
-        }
-    }
-
-    let unmounted =
-        plan.notes.iter().filter_map(|note| note.strip_prefix(UNMOUNT_WARNING)?.split(':').next());
-    gone.extend(unmounted.map(|volume| format!("the mount of volume {volume}")));
-    gone.into_iter().collect()
 }
 
 /// Asks a question on the terminal, after the name of the cluster that it concerns.
@@ -196,16 +134,4 @@ pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Re
     }
 
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hint_offers_yes_only_if_the_server_would_deploy() {
-        let plan = PlanReply { unplaced: vec!["shop/web: no memory".into()], ..PlanReply::default() };
-        assert!(unplaced_hint(&plan).contains("--yes"));
-        assert!(!unplaced_hint(&PlanReply { refuses_unplaced: true, ..plan }).contains("--yes"));
-    }
 }

@@ -1,9 +1,11 @@
 //! Turns the source of a deploy into its request, and builds or uploads the image on the way.
 
+use super::consent::Answers;
 use super::deploy::SourceArguments;
 use super::deploy_method::{self, Method};
 use super::deploy_source::{Source, check_out, find, select_environment};
 use super::host_app::{HostApp, runnable_source};
+use super::preflight::Preflight;
 use super::site::{Choice, Folder};
 use super::unused::Report;
 use crate::client::Client;
@@ -119,7 +121,6 @@ async fn prepare(
         discard_edits: args.discard_edits,
         env: crate::commands::apps::exec::environment(&args.env)?,
         volumes: args.volume.clone(),
-        replace_environment: args.build.deploy_environment.replace,
         environment_context: args.build.deploy_environment.context.clone(),
         ..DeployRequest::default()
     };
@@ -159,6 +160,10 @@ async fn prepare(
         Method::Build { app, project, is_site } => {
             options.is_site = is_site;
             message.refuse_if_superseded = !options.reuse_unchanged;
+            if let Some(answers) = &args.answers {
+                let request = before_build(args, &message, &app);
+                options.preflight = Some(Preflight::new(request, Answers::clone(answers), out));
+            }
             let image = Box::pin(build::for_deploy(client, &project, &options, &app, notes)).await?;
             (app, Some(image))
         }
@@ -196,6 +201,19 @@ async fn prepare(
     });
 
     Ok(message)
+}
+
+/// The request for a plan before the build. `message` has the flags.
+fn before_build(args: &SourceArguments, message: &DeployRequest, app: &str) -> DeployRequest {
+    let environment = &args.build.deploy_environment;
+    let source = match &environment.manifest {
+        Some(manifest) => v1::deploy_request::Source::Manifest(manifest.clone()),
+        None => {
+            let port = args.port.map(u32::from);
+            v1::deploy_request::Source::Image(ImageSource { image: String::new(), app: app.to_owned(), port })
+        }
+    };
+    DeployRequest { source: Some(source), environment: environment.name.clone(), ..message.clone() }
 }
 
 /// Uploads a directory and returns the digest of the image that serves it. A name could instead resolve to a

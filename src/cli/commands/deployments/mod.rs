@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 mod build_plan;
 pub(crate) mod choice;
+pub(crate) mod consent;
 mod data_rollback;
 pub(crate) mod deploy;
 pub(crate) mod deploy_method;
@@ -16,6 +17,7 @@ mod host_app;
 pub(crate) mod host_command;
 pub(crate) mod plan;
 pub(crate) mod platforms;
+pub(crate) mod preflight;
 pub(crate) mod preview;
 pub(crate) mod redeploy;
 pub(crate) mod releases;

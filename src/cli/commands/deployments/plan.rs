@@ -1,6 +1,7 @@
 //! `nodectl plan`: previews a deploy's changes and placements.
 
 use super::choice::{self, Mode};
+use super::consent::{self, Answers};
 use super::deploy::SourceArguments;
 use super::deploy_plan::{headline, show_differences};
 use super::deploy_request::request_with_report;
@@ -14,6 +15,7 @@ use crate::output::{Out, OutputArguments, Tone};
 use crate::target::choose_app;
 use crate::views;
 use clap::Args;
+use nodectl_model::finding::{Finding, Level};
 use nodectl_proto::v1::{CompareRequest, DeployRequest, PlanReply};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -35,11 +37,30 @@ pub struct PlanArguments {
     /// Show only how a new app's source would be built and started; needs no cluster
     #[arg(long, conflicts_with_all = ["to", "values", "template"])]
     pub no_build: bool,
+    /// Set for `deploy --dry-run`.
+    #[arg(skip)]
+    pub of_deploy: Option<DeployFlags>,
     #[command(flatten)]
     pub output: OutputArguments,
 }
 
+/// The flags of `deploy` that change its findings, and that `plan` lacks.
+#[derive(Debug)]
+pub struct DeployFlags {
+    pub force: bool,
+    pub remove_orphans: bool,
+    pub answers: Answers,
+}
+
 impl PlanArguments {
+    /// The answers that the deploy will have.
+    pub(crate) fn answers(&self) -> Answers {
+        match &self.of_deploy {
+            Some(flags) => flags.answers.clone(),
+            None => Answers { has_accept_flag: true, ..Answers::default() },
+        }
+    }
+
     /// Parses DIR as a release, if it names one. Write `./v3` for a directory with such a name.
     fn first_release(&self) -> Option<u64> {
         let text = self.what.dir.as_ref()?.to_str().filter(|text| text.starts_with('v'))?;
@@ -60,6 +81,8 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
     let out = Out::new(args.output);
     args.what.build.is_plan = true;
     args.what.build.deploy_environment.replace = true;
+    // A plan needs no consent.
+    args.what.answers = Some(Box::new(Answers::of_yes(true)));
     match (args.first_release().filter(|_| !args.no_build), args.to) {
         (Some(to), None) => return compare(&out, &args, None, to, client).await,
         (Some(from), Some(to)) => return compare(&out, &args, Some(from), to, client).await,
@@ -79,6 +102,8 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
     }
 
     let _checkout = super::deploy_source::check_out(&mut args.what)?;
+    let remove_orphans = args.of_deploy.as_ref().is_some_and(|flags| flags.remove_orphans);
+    args.what.is_chosen |= remove_orphans;
     let cluster = (!args.no_build).then_some(&client);
     let mode =
         if crate::confirm::is_interactive(&out) && !args.no_build { Mode::Person } else { Mode::Script };
@@ -90,7 +115,7 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
         for what in source.arguments(&args.what)? {
             match args.no_build {
                 true => Box::pin(super::build_plan::show(&out, what, &args.compose)).await?,
-                false => Box::pin(plan_app(&what, args.values, &client, &out)).await?,
+                false => Box::pin(plan_app(&what, &args, &client, &out)).await?,
             }
         }
         return Ok(());
@@ -99,36 +124,48 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
         return Box::pin(super::build_plan::show(&out, args.what, &args.compose)).await;
     }
 
-    let mut selected = Box::pin(args.compose.select(&mut args.what, false, &client)).await?;
+    let mut selected = Box::pin(args.compose.select(&mut args.what, remove_orphans, &client)).await?;
     if let Some(source) = selected.source.take() {
         let stored = selected.request.take();
-        return Box::pin(projects::deploy::preview(source, stored, &args.what, args.values, &client, &out))
-            .await;
+        return Box::pin(projects::deploy::preview(source, stored, &args, &client, &out)).await;
     }
 
-    Box::pin(plan_app(&args.what, args.values, &client, &out)).await
+    Box::pin(plan_app(&args.what, &args, &client, &out)).await
 }
 
-async fn plan_app(what: &SourceArguments, values: bool, client: &Client, out: &Out) -> anyhow::Result<()> {
+async fn plan_app(
+    what: &SourceArguments,
+    args: &PlanArguments,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<()> {
     let mut notes = Vec::new();
     let mut unused = Report::default();
+    let answers = args.answers();
     let message = request_with_report(what, client, out, &mut notes, &mut unused).await;
-    let message = DeployRequest { values, ..message.inspect_err(|_| unused.show(out))? };
-    let reply = super::deploy_plan::fetch(client, out, message).await?;
-    notes.extend(reply.notes.iter().cloned());
+    let message = DeployRequest {
+        values: args.values,
+        force: args.of_deploy.as_ref().is_some_and(|flags| flags.force),
+        ..message.inspect_err(|_| unused.show(out))?
+    };
+    let reply = super::deploy_plan::fetch(client, out, message, &answers).await?;
+    super::deploy_plan::check_tag(&reply.tag_refusal)?;
     if out.is_json() {
         let mut plan = views::Plan::new(&reply);
         plan.notes.extend(unused.notes());
         return out.json(&plan);
     }
 
-    let (warnings, notes): (Vec<String>, Vec<String>) =
-        notes.into_iter().partition(|it| it.starts_with("warning:"));
-    notes.iter().for_each(|note| out.note(note));
+    let mut findings: Vec<Finding> = notes.iter().map(|note| Finding::of_note(&reply.app, note)).collect();
+    findings.extend(reply.all_findings());
+    let (notes, warnings): (Vec<Finding>, Vec<Finding>) =
+        findings.into_iter().partition(|it| it.level == Level::Note);
+    notes.iter().for_each(|note| out.note(note.to_note()));
     show(out, &reply)?;
     unused.show(out);
-    warnings.iter().for_each(|warning| out.note(warning));
-    if reply.unplaced.is_empty() {
+    warnings.iter().for_each(|warning| out.note(warning.to_note()));
+    consent::show_needed(out, &reply, &answers);
+    if reply.unplaced.is_empty() && answers.open_findings(&reply).is_empty() {
         out.next("nodectl deploy, with the same arguments");
     }
     Ok(())

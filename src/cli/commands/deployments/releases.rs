@@ -8,6 +8,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::target::{choose_app, parse_app};
 use clap::Args;
+use nodectl_model::finding::{self, Finding, Level};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{AppRequest, ReleaseView, RestorePointView, RollbackRequest};
 use serde::Serialize;
@@ -326,11 +327,17 @@ async fn confirm_unmounts(message: &RollbackRequest, client: &Client) -> anyhow:
     }
 
     confirm::warn(&warnings);
-    let consent = confirm::plan(client, rpc::apps::ROLLBACK, message, "roll back anyway?", |it| {
-        confirm::other_warnings(it.notes)
-    })
-    .await?;
+    let consent =
+        confirm::plan(client, rpc::apps::ROLLBACK, message, "roll back anyway?", other_warnings).await?;
     Ok(consent.having_shown(warnings))
+}
+
+/// The warnings apart from those about volumes, which cause the question.
+fn other_warnings(reply: nodectl_proto::v1::DeployReply) -> Vec<String> {
+    let findings: Vec<Finding> = reply.findings.iter().map(Finding::from).collect();
+    finding::notes(
+        findings.iter().filter(|it| it.level > Level::Note && it.code != finding::code::LEFT_VOLUME),
+    )
 }
 
 #[cfg(test)]

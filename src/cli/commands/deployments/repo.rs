@@ -112,6 +112,12 @@ struct ConnectionArguments {
     /// Deploy this one commit even if the app stops mounting a volume
     #[arg(long, value_name = "COMMIT")]
     leave_volumes: Option<String>,
+    /// Consent to this finding in the deploy of --commit: CODE:SUBJECT, or CODE for all subjects (repeatable)
+    #[arg(long, value_name = "FINDING", requires = "commit")]
+    accept: Vec<String>,
+    /// The one commit that --accept is for
+    #[arg(long, value_name = "COMMIT", requires = "accept")]
+    commit: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 
@@ -256,6 +262,8 @@ async fn connect(
         wait_for_ci: args.wait_for_ci,
         required_checks: args.wait_for_check,
         leave_volumes_commit: args.leave_volumes.unwrap_or_default(),
+        accepted_findings: args.accept,
+        accepted_commit: args.commit.unwrap_or_default(),
         host_key: args.host_key.unwrap_or_default(),
         allow_http: args.allow_http,
         forge: args.forge.unwrap_or_default(),

@@ -3,15 +3,16 @@
 use super::step::{self, Step};
 use super::{data, manage, operation, record, report, secrets, values};
 use crate::client::Client;
+use crate::commands::deployments::consent::Answers;
 use crate::commands::deployments::deploy::SourceArguments;
+use crate::commands::deployments::preflight::{self, Preflight};
 use crate::commands::images::build::SharedBuild;
 use crate::failure::Failure;
 use crate::output::Out;
 use anyhow::Context;
-use nodectl_model::cluster::features::LEVEL_8;
+use nodectl_model::finding::{Finding, code};
 use nodectl_project::compose::template::{Patch, Request};
 use nodectl_project::compose::{App, Deployed, Project, Source, Target};
-use nodectl_proto::UNMOUNT_WARNING;
 use nodectl_proto::v1::{self, mount};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,6 +25,7 @@ pub struct Input<'a> {
     /// The flags of every request.
     pub base: &'a v1::DeployRequest,
     pub removal: Removal,
+    pub answers: &'a Answers,
 }
 
 /// The apps to remove among those that the files have no service for.
@@ -90,16 +92,6 @@ pub async fn run(
     for (path, text) in project.apps.iter().flat_map(|app| &app.placeholders) {
         std::fs::write(path, text)?;
     }
-    let mut steps = prepare_all(&project.apps, &patches, apps, input, client, out).await?;
-    if let Some(unencrypted) =
-        source.unencrypted().filter(|_| patches.is_empty() && !secrets.changed.is_empty())
-    {
-        let plain = unencrypted.translate(Target::Cluster(&deployed))?;
-        for (step, app) in steps.iter_mut().zip(plain.apps) {
-            Box::pin(step.keep_if_unchanged(app, &secrets, apps, client)).await?;
-        }
-        secrets.changed.retain(|name| steps.iter().flat_map(|it| &it.app.secrets).any(|it| it.name == *name));
-    }
 
     let latest = operation::latest(&project.name, client).await?;
     let was_in_files = |app: &String| {
@@ -115,14 +107,29 @@ pub async fn run(
         crate::confirm::warn(&keep_configured(&mut removed, &deployed, &recorded));
     }
 
-    let planned =
-        step::plan_all(&mut steps, &secrets.new, &removed, &input.base.assumed, apps, client, out).await;
+    // The plan of a patch needs the outcome of its build.
+    let mut what = input.what.clone();
+    if patches.is_empty() {
+        what.build.preflight = Some(preflight(&project, &secrets.new, &removed, input, out)?);
+    }
+    let prepared =
+        prepare_all(&project.apps, &patches, apps, Input { what: &what, ..input }, client, out).await;
+    let mut steps = prepared.map_err(|error| with_advice_on_orphans(error, &project.orphans))?;
+    if let Some(unencrypted) =
+        source.unencrypted().filter(|_| patches.is_empty() && !secrets.changed.is_empty())
+    {
+        let plain = unencrypted.translate(Target::Cluster(&deployed))?;
+        for (step, app) in steps.iter_mut().zip(plain.apps) {
+            Box::pin(step.keep_if_unchanged(app, &secrets, apps, client)).await?;
+        }
+        secrets.changed.retain(|name| steps.iter().flat_map(|it| &it.app.secrets).any(|it| it.name == *name));
+    }
+
+    let planned = step::plan_all(&mut steps, &secrets.new, &removed, input, apps, client, out).await;
     let planned = planned.map_err(|error| with_advice_on_orphans(error, &project.orphans));
     planned.context("could not plan the project, so nothing was deployed")?;
 
-    if cluster.feature_level >= LEVEL_8 {
-        add_replaced_volumes(&mut steps, &removed, &deployed);
-    }
+    add_replaced_volumes(&mut steps, &removed, &deployed);
     steps.iter_mut().for_each(|step| step.expect_secrets(&secrets));
     values::check_gaps(source.gaps(), &steps, apps)?;
     if let Some(latest) = &latest {
@@ -142,6 +149,32 @@ pub async fn run(
         cluster,
         has_volumes: !deployed.volumes.is_empty(),
     })
+}
+
+/// The plan of all services that precedes the first build.
+fn preflight(
+    project: &Project,
+    new_secrets: &BTreeSet<String>,
+    removed: &[String],
+    input: Input<'_>,
+    out: &Out,
+) -> anyhow::Result<Arc<Preflight>> {
+    let mut batch = Vec::new();
+    for app in &project.apps {
+        let source = step::source_of(&app.without_secrets(new_secrets))?;
+        batch.push(v1::DeployRequest {
+            source: Some(v1::deploy_request::Source::Manifest(source)),
+            takes_routes_from: removed.to_vec(),
+            reset_scale: input.what.reset_scale,
+            discard_edits: input.what.discard_edits,
+            starts_stopped: input.base.starts_stopped,
+            ..Default::default()
+        });
+    }
+
+    let first = batch.first().cloned().unwrap_or_default();
+    let request = v1::DeployRequest { batch, assumed: input.base.assumed.clone(), ..first };
+    Ok(Preflight::new(request, input.answers.clone(), out))
 }
 
 /// For `project set`: returns the patch of each service that has a release, and drops the rest from the project.
@@ -185,8 +218,13 @@ fn add_replaced_volumes(steps: &mut [Step], removed: &[String], deployed: &Deplo
         let has_path = |step: &Step| step.app.volumes().iter().any(|it| it.ends_with(&format!(":{path}")));
         let successor = steps.iter_mut().find(|step| step.plan.compared_with.is_none() && has_path(step));
         if let Some(Step { plan, .. }) = successor {
-            plan.notes.push(format!("{UNMOUNT_WARNING}{app}/{name}: its data stays on disk, unused"));
-            plan.left_volumes.push(format!("{app}/{name}"));
+            let volume = format!("{app}/{name}");
+            let text = format!("this release does not mount volume {volume}: its data stays on disk, unused");
+            let purpose = format!("leave the data of volume {volume} behind");
+            let mut findings = plan.all_findings();
+            findings
+                .push(Finding::warning(&volume, text).needing_consent(purpose).with_code(code::LEFT_VOLUME));
+            plan.set_findings(&findings);
         }
     }
 }
@@ -213,7 +251,7 @@ fn keep_configured(
 }
 
 fn with_advice_on_orphans(error: anyhow::Error, orphans: &[String]) -> anyhow::Error {
-    let message = error.to_string();
+    let message = error.root_cause().to_string();
     match orphans.iter().find(|app| message.contains(&format!("belongs to app {app}:"))) {
         Some(app) => Failure::new(message)
             .hint(format!("the files have no service for {app}; with --remove-orphans, its routes and ports move to the other services"))
@@ -244,12 +282,12 @@ async fn prepare_all(
 
         let mut app = app.clone();
         app.use_images(&built);
-        let problem = format!("could not prepare {}, so nothing was deployed", app.service);
+        let service = app.service.clone();
         let patch = patches.get(&app.service);
         let shared = shared_builds.remove(&app.name);
-        let step = Box::pin(Step::prepare(app, patch, shared, running, input, client, out))
-            .await
-            .context(problem)?;
+        let step = Box::pin(Step::prepare(app, patch, shared, running, input, client, out)).await;
+        let subject = if step.as_ref().is_err_and(preflight::is_refusal) { "the project" } else { &service };
+        let step = step.with_context(|| format!("could not prepare {subject}, so nothing was deployed"))?;
         built.extend(step.app.builds.clone().zip(step.built_image()));
         steps.insert(index, step);
     }

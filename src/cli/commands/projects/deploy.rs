@@ -8,7 +8,9 @@ use super::step::{State, Step};
 use super::{manage, operation, record};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
-use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
+use crate::commands::deployments::consent::{self, Answers};
+use crate::commands::deployments::deploy::DeployArguments;
+use crate::commands::deployments::plan::PlanArguments;
 use crate::commands::deployments::{deploy_plan, dry_run};
 use crate::confirm;
 use crate::failure::{self, Failure};
@@ -59,19 +61,21 @@ pub async fn run(
         Removal::Nothing
     };
     let base = v1::DeployRequest { force: args.force, ..Default::default() };
-    let input = Input { stored: stored.as_ref(), what: &args.what, base: &base, removal };
+    let mut answers = args.answers();
+    // `project set` and `project update` come here too.
+    answers.has_accept_flag = stored.is_none();
+    answers.accepted.extend(stored.iter().flat_map(|stored| stored.accepted_findings.clone()));
+    let input = Input { stored: stored.as_ref(), what: &args.what, base: &base, removal, answers: &answers };
     let mut checked = prepare(source, input, &client, &out).await?;
 
     checked.steps.iter().try_for_each(|step| step.show(&out, false))?;
     for app in &checked.removed {
         out.note(format!("{app}: will be removed, because the files no longer have its service"));
     }
-    let leaves_volumes = stored.as_ref().is_some_and(|stored| stored.leaves_volumes);
-    for step in checked.steps.iter_mut().filter(|step| step.action == Action::Deploy) {
-        if leaves_volumes {
-            step.plan.left_volumes.clear();
-        }
-        args.confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
+    let deployed = checked.steps.iter().filter(|step| step.action == Action::Deploy);
+    answers.check_all(&out, deployed.clone().map(|step| &step.plan))?;
+    for step in deployed {
+        answers.confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
     }
 
     if is_dry_run {
@@ -94,7 +98,8 @@ pub async fn run(
 async fn prepare(source: Source, input: Input<'_>, client: &Client, out: &Out) -> anyhow::Result<Checked> {
     record::refresh_images(input.stored, client, out).await;
     let keeps_digest = input.stored.is_some_and(|stored| stored.keeps_digests);
-    let base = v1::DeployRequest { keeps_digest, ..input.base.clone() };
+    let starts_stopped = input.stored.is_none_or(|stored| !stored.keeps_stopped);
+    let base = v1::DeployRequest { keeps_digest, starts_stopped, ..input.base.clone() };
     Box::pin(check::run(source, Input { base: &base, ..input }, client, out)).await
 }
 
@@ -131,21 +136,29 @@ pub(super) async fn carry_out(
 pub async fn preview(
     source: Source,
     stored: Option<Request>,
-    what: &SourceArguments,
-    values: bool,
+    args: &PlanArguments,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<()> {
-    let base = v1::DeployRequest { values, force: true, ..Default::default() };
-    // It has no flag for orphans, and warns about them instead.
-    let input = Input { stored: stored.as_ref(), what, base: &base, removal: Removal::AllOrphans };
+    let flags = args.of_deploy.as_ref();
+    let force = flags.is_none_or(|flags| flags.force);
+    let base = v1::DeployRequest { values: args.values, force, ..Default::default() };
+    // `plan` has no flag for orphans, and warns about them instead.
+    let removes_orphans = flags.is_none_or(|flags| flags.remove_orphans);
+    let removal = if removes_orphans { Removal::AllOrphans } else { Removal::Nothing };
+    let answers = &Answers::of_yes(true);
+    let input = Input { stored: stored.as_ref(), what: &args.what, base: &base, removal, answers };
     let Checked { project, steps, .. } = prepare(source, input, client, out).await?;
     steps.iter().try_for_each(|step| step.show(out, true))?;
     show_summary(out, &project, &steps, &[])?;
+    let given = Answers { has_accept_flag: stored.is_none(), ..args.answers() };
+    steps.iter().for_each(|step| consent::show_needed(out, &step.plan, &given));
 
     let unplaced: Vec<&str> = steps.iter().flat_map(|step| &step.plan.unplaced).map(String::as_str).collect();
     if unplaced.is_empty() {
-        out.next("nodectl deploy, with the same arguments");
+        if steps.iter().all(|step| given.open_findings(&step.plan).is_empty()) {
+            out.next("nodectl deploy, with the same arguments");
+        }
         return Ok(());
     }
     Err(Failure::new(format!("would not be deployed: {}", plain(&unplaced.join("; "))))

@@ -38,7 +38,9 @@ impl Planned {
         }
         let force = flags.force || start.is_none();
         let base = v1::DeployRequest { force, assumed: assumed.to_vec(), ..Default::default() };
-        let input = Input { stored: None, what: &flags.what, base: &base, removal: Removal::Nothing };
+        let answers = &flags.answers();
+        let input =
+            Input { stored: None, what: &flags.what, base: &base, removal: Removal::Nothing, answers };
         let mut checked = Box::new(Box::pin(check::run(source, input, client, out)).await?);
         if let Some(start) = start {
             // The builds of other projects may have taken minutes.

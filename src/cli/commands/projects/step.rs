@@ -14,6 +14,7 @@ use crate::commands::deployments::deploy_watch::Rollout;
 use crate::commands::images::build::SharedBuild;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, states};
+use nodectl_model::finding;
 use nodectl_project::compose::App;
 use nodectl_project::compose::template::Patch;
 use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, TagPolicy, deploy_request};
@@ -42,7 +43,7 @@ pub async fn plan_all(
     steps: &mut [Step],
     new_secrets: &BTreeSet<String>,
     removed: &[String],
-    assumed: &[v1::AssumedChange],
+    input: Input<'_>,
     apps: &[v1::AppStatus],
     client: &Client,
     out: &Out,
@@ -50,9 +51,9 @@ pub async fn plan_all(
     for step in &mut *steps {
         step.request.takes_routes_from = removed.to_vec();
     }
-    let mut plans = plan_batch(steps, new_secrets, assumed, client, out).await?;
+    let mut plans = plan_batch(steps, new_secrets, input, client, out).await?;
     if keep_volumes_of_new_images(steps, &plans, client).await? {
-        plans = plan_batch(steps, new_secrets, assumed, client, out).await?;
+        plans = plan_batch(steps, new_secrets, input, client, out).await?;
     }
 
     for step in steps {
@@ -63,7 +64,7 @@ pub async fn plan_all(
         step.request.takes_routes_from.clone_from(&step.plan.takes_routes_from);
         step.request.use_planned_image(&step.plan);
         // The plans are confirmed as a whole. In another order, any service could be the last to leave a shared volume.
-        step.request.leave_volumes = true;
+        plans.iter().for_each(|plan| step.request.accept_plan(plan));
 
         let status = apps.iter().find(|status| app_of(status) == step.app.name);
         step.was_up = status.is_some_and(|status| status.processes.iter().any(|process| process.ready > 0));
@@ -114,15 +115,15 @@ pub fn repeat_one_shots(steps: &mut [Step]) {
 async fn plan_batch(
     steps: &[Step],
     new_secrets: &BTreeSet<String>,
-    assumed: &[v1::AssumedChange],
+    input: Input<'_>,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<Vec<PlanReply>> {
     let batch =
         steps.iter().map(|step| step.plan_request(new_secrets)).collect::<anyhow::Result<Vec<_>>>()?;
     let first = batch.first().cloned().unwrap_or_default();
-    let message = DeployRequest { batch, assumed: assumed.to_vec(), ..first };
-    Ok(deploy_plan::fetch(client, out, message).await?.batch)
+    let message = DeployRequest { batch, assumed: input.base.assumed.clone(), ..first };
+    Ok(deploy_plan::fetch(client, out, message, input.answers).await?.batch)
 }
 
 /// A plan may have pulled a moved tag, whose image declares another `VOLUME`. Returns whether one does.
@@ -247,6 +248,7 @@ impl Step {
             force: base.force,
             values: base.values,
             keeps_digest: base.keeps_digest,
+            starts_stopped: base.starts_stopped,
             ..request
         };
         Ok(())
@@ -367,11 +369,9 @@ impl Step {
 
     /// Shows the plan. The notes on defaults are left out, since the user wrote no manifest.
     pub fn show(&self, out: &Out, with_new_keys: bool) -> anyhow::Result<()> {
-        let warnings =
-            self.plan.notes.iter().filter(|note| {
-                note.starts_with("warning:") || note.starts_with(nodectl_proto::NEW_VOLUME_NOTE)
-            });
-        let notes: Vec<String> = self.notes.iter().chain(warnings).cloned().collect();
+        let findings = self.plan.all_findings();
+        let mut notes = self.notes.clone();
+        notes.extend(finding::notes(findings.iter().filter(|finding| finding.needs_attention())));
         if let Some(release) =
             self.plan.compared_with.filter(|_| self.is_unaffected && self.action == Action::Keep)
         {
@@ -422,7 +422,7 @@ pub fn rollout_of(reply: v1::DeployReply) -> Rollout {
     Rollout { app, release, deployment, urls, inside }
 }
 
-fn source_of(app: &App) -> anyhow::Result<ManifestSource> {
+pub fn source_of(app: &App) -> anyhow::Result<ManifestSource> {
     Ok(ManifestSource { file_name: format!("the manifest of {}", app.service), text: app.text()? })
 }
 

@@ -12,6 +12,7 @@ use crate::{Repository, states};
 use data_encoding::BASE64URL_NOPAD;
 use http::Response;
 use maud::{Html, html};
+use nodectl_model::finding::code;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, deploy_request::Source};
 use prost::Message;
@@ -68,6 +69,9 @@ async fn plan_dialog(context: &Context) -> Result<(String, Outcome), Status> {
 
     let mut next = context.clone();
     next.fields.0.insert("request".to_owned(), BASE64URL_NOPAD.encode(&request.encode_to_vec()));
+    let mut consents = v1::PlanReply { findings: plan.findings.clone(), ..Default::default() };
+    consents.findings.retain(|finding| finding.level() == v1::FindingLevel::NeedsConsent);
+    next.fields.0.insert("consents".to_owned(), BASE64URL_NOPAD.encode(&consents.encode_to_vec()));
     next.fields.0.insert("title".to_owned(), format!("Plan for {}", plan.app));
     let mut form = Form::opening(&next);
     form.show(describe(&plan));
@@ -124,9 +128,7 @@ fn deploy(form: &mut Form) -> Declared {
         form.option("-e", &format!("{name}={value}"));
     }
     request.force = form.supersede();
-    request.leave_volumes = form.leave_volumes("--yes");
-    request.replace_environment =
-        form.consent_named("replace_environment", "--yes", "Replace the app's environment");
+    add_consents(form, &mut request);
 
     let encoded = encode(request.clone());
     let steps = Box::pin(async move {
@@ -134,6 +136,23 @@ fn deploy(form: &mut Form) -> Declared {
         Ok(respond(&context, Ok(outcome)))
     });
     Ok(Work::Stream { method: rpc::apps::DEPLOY.name, request: encoded, steps })
+}
+
+/// Gives each finding of the plan that needs consent a box of its own. Volumes share one, which is always there, because
+/// the build may leave another.
+fn add_consents(form: &mut Form, request: &mut v1::DeployRequest) {
+    let encoded = BASE64URL_NOPAD.decode(form.parameter("consents").as_bytes()).unwrap_or_default();
+    let plan = v1::PlanReply::decode(encoded.as_slice()).unwrap_or_default();
+    for (index, finding) in plan.all_findings().iter().filter(|it| it.code != code::LEFT_VOLUME).enumerate() {
+        let label = format!("Yes, {}", finding.consent_purpose().unwrap_or_default());
+        if form.consent_named(&format!("accept.{index}"), "--yes", &label) {
+            request.accept(&finding.id());
+        }
+    }
+
+    if form.leave_volumes("--yes") {
+        request.accept(code::LEFT_VOLUME);
+    }
 }
 
 /// The parts of a plan that the dry run lacks.

@@ -52,7 +52,6 @@ fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
         host: field("host"),
         publish: words(context.field("publish")),
         leave_volumes: context.is_checked("leave_volumes"),
-        yes: context.is_checked("leave_volumes"),
         remove_orphans: context.is_checked("remove_orphans"),
         variables,
         ..Default::default()

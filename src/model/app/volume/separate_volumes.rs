@@ -34,7 +34,7 @@ impl ClusterState {
     pub fn check_split_in_deploy(
         &self,
         key: &AppKey,
-        spec: &mut AppSpec,
+        spec: &AppSpec,
         image_name: &str,
         resets_scale: bool,
     ) -> Result<(), Rejection> {

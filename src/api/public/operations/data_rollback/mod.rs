@@ -11,7 +11,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::backup::project::{ProjectBackup, Volume};
 use nodectl_model::backup::restore_point::RestorePoint;
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::ids::{AppKey, AppName, ReleaseNumber};
 use nodectl_model::operation::{DataRollback, Operation, Plan, ProjectData, SwapTarget, VolumeSwap};
 use nodectl_operations::{Reply, project_data};
@@ -73,7 +72,6 @@ impl Api {
         let state = self.view(false).await?.state;
         let app = target::app(&state, &tenant(&request.tenant)?, &target::app_name(&request.app)?)?;
         let key = &app.key;
-        state.require_level(LEVEL_8, "a rollback with data")?;
         if request.run_release_command {
             return Err(Fault::Invalid("a rollback with data runs no release command".into()));
         }
@@ -105,9 +103,9 @@ impl Api {
             self.apply_to_copy(&mut after, resumption)?;
             forecast::expect_state(&after);
             forecast::add_effects(description.notes.clone());
-            forecast::add_warnings(code.notes.iter().filter(|note| note.starts_with("warning: ")).cloned());
+            forecast::add_findings(&code.findings);
         }
-        description.notes.extend(code.notes);
+        description.notes.extend(nodectl_model::finding::notes(&code.findings));
         Ok((key.clone(), plan, description))
     }
 

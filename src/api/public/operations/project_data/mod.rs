@@ -122,7 +122,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
         if self.is_dry_run {
             for app in apps {
                 let key = AppKey { tenant: target.tenant.clone(), app };
-                forecast::add_warnings(self.replacement_notes(&state, &key, None, &|_| true).await);
+                forecast::add_warnings(self.replacement_notes(&state, &key, &|_| true).await);
             }
             return Ok(started);
         }

@@ -100,7 +100,7 @@ impl Api {
         let state = self.view(false).await?.state;
         let users = key.app().map_or_else(|| touched(&state, &key), |app| vec![app]);
         let mut warnings = database_variables::protect(&state, &users, &mut request.set, request.is_import)?;
-        warnings.extend(super::references::warnings(&request.set));
+        warnings.extend(nodectl_model::finding::notes(&super::references::warnings(&request.set)));
 
         let is_in_manifest =
             |name: &str| key.app().is_some_and(|app| variables::is_in_manifest(&state, &app, name));

@@ -8,7 +8,6 @@ use nodectl_model::app::config::{ConfigKey, Origin, Owner, check_variable, is_se
 use nodectl_model::app::secret::passwords::password_in;
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue, VALUE_BYTES_MAX};
 use nodectl_model::app::{AppSpec, ProcessSpec, Release};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, Digest, SecretName};
 use std::collections::BTreeMap;
@@ -48,7 +47,7 @@ impl ConfigUpdate {
                 Some(value) if unreadable.contains(&name) => {
                     secrets.insert(name, SecretValue::new(value.into_bytes()));
                 }
-                Some(value) if needs_encryption(state, &name, &value) && present(&name) != Some(&value) => {
+                Some(value) if needs_encryption(&name, &value) && present(&name) != Some(&value) => {
                     passwords.insert(name, SecretValue::new(value.into_bytes()));
                 }
                 value => {
@@ -101,9 +100,9 @@ impl Variables {
     }
 
     /// The passwords that `edited` adds or changes. Those of the manifest's own file stay as they are.
-    fn new_passwords(&self, state: &ClusterState, edited: &BTreeMap<String, String>) -> SecretValues {
+    fn new_passwords(&self, edited: &BTreeMap<String, String>) -> SecretValues {
         let changed = edited.iter().filter(|(name, value)| self.plain.get(*name) != Some(*value));
-        let passwords = changed.filter(|(name, value)| needs_encryption(state, name, value));
+        let passwords = changed.filter(|(name, value)| needs_encryption(name, value));
         passwords.map(|(name, value)| (name.clone(), SecretValue::new(value.clone().into_bytes()))).collect()
     }
 }
@@ -136,7 +135,7 @@ impl Api {
         let mut passwords = SecretValues::new();
         for (name, value) in std::mem::take(flags) {
             let is_repeated = running.is_some_and(|it| it.spec.manifest_env().get(&name) == Some(&value));
-            if needs_encryption(state, &name, &value) && !is_repeated {
+            if needs_encryption(&name, &value) && !is_repeated {
                 check_variable(&name, &value)
                     .map_err(|problem| Fault::Invalid(format!("--env {problem}")))?;
                 passwords.insert(name, SecretValue::new(value.into_bytes()));
@@ -174,7 +173,7 @@ impl Api {
         let mut take = |before: Variables,
                         env: &mut BTreeMap<String, String>,
                         secrets: &mut BTreeMap<String, SecretRef>| {
-            for (variable, value) in before.new_passwords(transaction.state(), env) {
+            for (variable, value) in before.new_passwords(env) {
                 if is_preview {
                     return Err(Fault::Invalid(format!(
                         "a preview's manifest can have no password: run `nodectl config set {variable}=VALUE -a {}`",
@@ -260,19 +259,17 @@ impl Api {
 }
 
 /// Names the passwords that a release has unencrypted from a config, where an earlier version stored them.
-pub(crate) fn warning(state: &ClusterState, spec: &AppSpec) -> Option<String> {
+pub(crate) fn warning(spec: &AppSpec) -> Option<String> {
     let is_of_config = |name: &str| matches!(spec.origin(name), Origin::App | Origin::Set(_));
-    let plain =
-        spec.env.iter().filter(|(name, value)| is_of_config(name) && needs_encryption(state, name, value));
+    let plain = spec.env.iter().filter(|(name, value)| is_of_config(name) && needs_encryption(name, value));
     let names: Vec<&str> = plain.map(|(name, _)| name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!("stored unencrypted: {}; `nodectl config set` now encrypts a password", names.join(", "))
     })
 }
 
-/// Version 0.7 could not read such a secret back, and a config set could not have one.
-fn needs_encryption(state: &ClusterState, name: &str, value: &str) -> bool {
-    state.feature_level >= LEVEL_8 && password_in(name, value).is_some() && value.len() <= VALUE_BYTES_MAX
+fn needs_encryption(name: &str, value: &str) -> bool {
+    password_in(name, value).is_some() && value.len() <= VALUE_BYTES_MAX
 }
 
 fn give(key: &ConfigKey, variable: String, secret: SecretRef) -> Action {

@@ -1,10 +1,11 @@
 //! Names the values that seem to refer to another variable. nodectl expands none, so the app gets the text. Pure.
 
 use nodectl_model::app::AppSpec;
+use nodectl_model::finding::Finding;
 use std::collections::BTreeMap;
 
 /// The warnings for a deploy. Each value is named only when it is new, since an app may expand it itself.
-pub(crate) fn of_deploy(spec: &AppSpec, before: Option<&AppSpec>) -> Vec<String> {
+pub(crate) fn of_deploy(spec: &AppSpec, before: Option<&AppSpec>) -> Vec<Finding> {
     // A Compose file's references are expanded already, so one that remains was escaped on purpose.
     if spec.network.project.is_some() {
         return Vec::new();
@@ -15,13 +16,14 @@ pub(crate) fn of_deploy(spec: &AppSpec, before: Option<&AppSpec>) -> Vec<String>
     warnings(&new)
 }
 
-pub(crate) fn warnings(variables: &BTreeMap<String, String>) -> Vec<String> {
+pub(crate) fn warnings(variables: &BTreeMap<String, String>) -> Vec<Finding> {
     let warning = |(name, value): (&String, &String)| {
         let other = reference(value)?;
-        Some(format!(
-            "warning: {name} refers to {other}, but nodectl expands no variables, so the app gets the text as it is; \
+        let text = format!(
+            "{name} refers to {other}, but nodectl expands no variables, so the app gets the text as it is; \
              write the value itself, or read {other} in the app or its command"
-        ))
+        );
+        Some(Finding::warning(name, text))
     };
     variables.iter().filter_map(warning).collect()
 }
@@ -72,7 +74,7 @@ mod tests {
     #[test]
     fn a_value_is_named_once() {
         let spec = AppSpec { env: [("URL".into(), "${DATABASE_URL}".into())].into(), ..AppSpec::default() };
-        assert!(of_deploy(&spec, None)[0].starts_with("warning: URL refers to DATABASE_URL"));
-        assert_eq!(of_deploy(&spec, Some(&spec)), [""; 0]);
+        assert!(of_deploy(&spec, None)[0].text.starts_with("URL refers to DATABASE_URL"));
+        assert_eq!(of_deploy(&spec, Some(&spec)), []);
     }
 }

@@ -9,7 +9,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::front_page::{FrontPage, PageOutcome, PageReply, is_open_path};
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::{AppSpec, Deployment, DeploymentStatus, Release};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::{InstanceId, ProcessName};
 use nodectl_model::project::main_process;
@@ -90,9 +89,6 @@ impl Api {
         let mut page = state.front_page(app, spec, process)?;
         let old_page = old.front_page()?;
         let reply = old.request(self, &old_page, 0).await?;
-        if state.feature_level < LEVEL_8 {
-            return reply.outcome.serves().then(|| (process.clone(), page));
-        }
 
         // A server with one worker is silent during a slow request. Its last known responses count instead.
         let is_busy = reply.outcome == PageOutcome::Silent;

@@ -1,18 +1,17 @@
-//! The manifest or image that a deploy request names, and the errors that point to its lines.
+//! The manifest or image that a deploy request names.
 
 use crate::Fault;
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::public::workloads::target;
 use nodectl_model::app::{AppSpec, edit};
-use nodectl_model::ids::{AppKey, AppName};
+use nodectl_model::ids::AppName;
 use nodectl_model::manifest::edit::build_table;
 use nodectl_model::manifest::{self, ImageFacts, Manifest, Resolved};
-use nodectl_model::{ClusterState, Missing};
 use nodectl_proto::v1;
 use nodectl_proto::v1::deploy_request::Source;
 
 /// A deploy request before its image is resolved.
-pub(in crate::public::workloads) struct DeploySource {
+pub(crate) struct DeploySource {
     pub app: AppName,
     pub image: String,
     pub by: By,
@@ -20,7 +19,7 @@ pub(in crate::public::workloads) struct DeploySource {
     pub notes: Vec<String>,
 }
 
-pub(in crate::public::workloads) enum By {
+pub(crate) enum By {
     Manifest(Box<Manifest>),
     Image { port: Option<u16> },
 }
@@ -112,43 +111,6 @@ impl DeploySource {
             source.image.clone_from(&self.image);
         }
         source
-    }
-
-    /// Refuses unresolved dependencies and unknown egress groups, with their lines if there is a manifest.
-    pub fn check_network(&self, state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
-        let By::Manifest(manifest) = &self.by else {
-            return state
-                .check_dependencies(app, spec)
-                .map_err(|refusal| Fault::Conflict(refusal.to_string()));
-        };
-
-        let unresolved = state.unresolved_dependencies(app, spec).into_iter();
-        let mut errors: Vec<_> =
-            unresolved.map(|(dependency, problem)| manifest.dependency_error(dependency, problem)).collect();
-        let egress = state.check_egress(&app.tenant, &spec.network);
-        errors.extend(egress.err().map(|problem| manifest.egress_error(problem)));
-        errors.extend(
-            state.resolve_databases(app, spec).err().map(|problem| manifest.databases_error(problem)),
-        );
-        errors.sort_by_key(|error| error.line);
-
-        if errors.is_empty() { Ok(()) } else { Err(Fault::Manifest(errors)) }
-    }
-
-    pub fn missing(&self, state: &ClusterState, app: &AppKey, missing: &Missing) -> Fault {
-        match (&self.by, missing) {
-            (By::Manifest(manifest), Missing::Set(set)) => {
-                Fault::Manifest(vec![manifest.unknown_set(set, state.config_sets(&app.tenant))])
-            }
-            (By::Manifest(manifest), Missing::Secret(secret)) => {
-                let known = state.secrets_of(&app.tenant).map(|secret| &secret.id.name);
-                let known = known.filter(|name| !name.is_dependency_value());
-                Fault::Manifest(vec![manifest.unknown_secret(secret, known)])
-            }
-            (By::Image { .. }, missing) => {
-                Fault::Conflict(format!("app {app} uses the {missing}, which does not exist"))
-            }
-        }
     }
 
     /// Whether the request, the image or an earlier command gives the port that `web` has in `spec`.

@@ -3,8 +3,6 @@
 //! A tenant's apps share an image's name, and following a tag moves that name. An app that must keep its image
 //! therefore keeps the digest of its release, whatever the name stands for.
 
-use super::batch::needs_deploy;
-use super::deploy::Prepared;
 use super::deploy_source::{By, DeploySource};
 use crate::public::images::ImageScope;
 use crate::public::registry::PullPolicy;
@@ -24,13 +22,13 @@ use std::sync::Arc;
 const CONCURRENT_TAGS: usize = 16;
 
 /// The result for one deploy.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct TagReport {
     /// The value for the request's field of that name.
     pub keeps_digest: bool,
     pub warning: Option<String>,
     /// The cause, if the deploy was to follow the tag and could not.
-    failure: Option<String>,
+    pub failure: Option<String>,
 }
 
 /// A deploy that names a tag.
@@ -110,28 +108,6 @@ impl Api {
             pulled = Box::pin(pull).await.map(drop);
         }
         (tag, Ok((digest, pulled)))
-    }
-}
-
-impl TagReport {
-    /// The error of a deploy whose only possible change was a moved tag.
-    pub(super) fn refusal(&self, prepared: &Prepared, resets_scale: bool) -> Option<String> {
-        let failure = self.failure.as_ref()?;
-        let is_stopped = prepared.state.app(&prepared.app).is_some_and(|app| app.stopped);
-        (!is_stopped && !needs_deploy(prepared, resets_scale)).then(|| {
-            format!(
-                "{failure}\napp {} has no other change, and keeps running; an image that is named by its digest needs \
-                 no registry",
-                prepared.app
-            )
-        })
-    }
-
-    pub(super) fn add_to(&self, plan: &mut v1::PlanReply, refusal: Option<String>) {
-        plan.keeps_digest = self.keeps_digest;
-        plan.notes.extend(self.warning.clone());
-        plan.tag_warning = self.warning.clone().unwrap_or_default();
-        plan.tag_refusal = refusal.unwrap_or_default();
     }
 }
 
@@ -236,14 +212,14 @@ impl TagUse {
                 let kept = release_named(state, app, &name.to_string()).map_or(&image.digest, |it| &it.image);
                 let is_current = kept == digest || (*kept == image.digest && is_at(image, digest));
                 report.warning = (!is_current).then(|| {
-                    format!("warning: the tag {name} has moved, but {app} keeps its image, which may be a database's; --pull updates it")
+                    format!("the tag {name} has moved, but {app} keeps its image, which may be a database's; --pull updates it")
                 });
                 return report;
             }
             Ok((_, Err(cause))) => format!("the tag {name} has moved: {cause}"),
             Ok((_, Ok(()))) => return report,
         };
-        report.warning = Some(format!("warning: {failure}; using the cluster's copy"));
+        report.warning = Some(format!("{failure}; using the cluster's copy"));
         report.failure = (!keeps_digest).then_some(failure);
         report
     }

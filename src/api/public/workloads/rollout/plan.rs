@@ -1,7 +1,8 @@
-//! Previews a deploy: prepares it as usual and runs the scheduler without proposing anything.
+//! Previews a deploy: prepares and judges it as usual, and runs the scheduler without proposing anything.
 
-use super::deploy::Prepared;
-use super::refusals::capacity;
+use super::prepare::Prepared;
+use super::route_change;
+use super::rules::{self, Occasion};
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::{Difference, Line, differences};
@@ -9,6 +10,7 @@ use nodectl_model::app::job::preview::Preview;
 use nodectl_model::app::schedule::Forecast;
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::command::{Action, Command};
+use nodectl_model::finding::{Finding, Level, code};
 use nodectl_model::ids::{AppKey, Digest};
 use nodectl_proto::v1;
 use nodectl_scheduler::simulate::{self, Foreseen};
@@ -121,41 +123,40 @@ fn preemption_notes(before: &ClusterState, after: &ClusterState, key: &AppKey) -
 
 impl Api {
     pub(crate) async fn plan_deploy(&self, mut request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
-        if !request.batch.is_empty() || !request.assumed.is_empty() {
+        let reports_refusals = request.reports_refusals;
+        let plan = if request.batch.is_empty() && request.assumed.is_empty() {
+            let tag = self.follow_tag(&mut request).await?;
+            let values = request.values;
+            let prepared = self.prepare_deploy(request, &tag, None).await?;
+            Box::pin(self.plan_prepared(prepared, values, Occasion::Deploy)).await?.0
+        } else {
             let mut state = self.view(false).await?.state;
             let assumed = self.assume_all(&mut state, request.assumed).await?;
             let batch = self.plan_batch(state, request.batch).await?;
-            return Ok(v1::PlanReply {
-                batch,
-                assumed,
-                supports_overrides: true,
-                ..v1::PlanReply::default()
-            });
-        }
+            v1::PlanReply { batch, assumed, supports_overrides: true, ..v1::PlanReply::default() }
+        };
 
-        let tag = self.follow_tag(&mut request).await?;
-        let v1::DeployRequest { values, reset_scale, .. } = request;
-        let occasion = super::refusals::exposed_routes::occasion(&request);
-        let prepared = self.prepare_deploy(request).await?;
-        super::refusals::exposed_routes::check(&prepared, occasion)?;
-        let refusal = tag.refusal(&prepared, reset_scale);
-        let (mut plan, _) = self.plan_prepared(prepared, values, true).await?;
-        tag.add_to(&mut plan, refusal);
-        Ok(plan)
+        match plan.rejection() {
+            Some(rejection) if !reports_refusals => Err(rejection.into()),
+            _ => Ok(plan),
+        }
     }
 
-    /// Returns the plan and the state after it. Without `is_deployed`, it only compares the releases.
+    /// Returns the plan and the state after it. A comparison, and a deploy that the store refuses, change no state.
     pub(in crate::public::workloads) async fn plan_prepared(
         &self,
-        prepared: Prepared,
+        mut prepared: Prepared,
         values: bool,
-        is_deployed: bool,
+        occasion: Occasion,
     ) -> Result<(v1::PlanReply, ClusterState), Fault> {
-        let left_volumes = super::refusals::left_volumes::find(&prepared);
-        let joins = super::route_change::joins_deployment(&prepared);
-        let Prepared {
-            app: key, action, spec, hash, image, mut notes, environment_replacement, state, ..
-        } = prepared;
+        let mut findings = self.review(&mut prepared, occasion).await?;
+        let is_refused = findings.iter().any(Finding::is_refusal);
+        if prepared.image.as_str() == nodectl_proto::UNBUILT_IMAGE {
+            findings.push(rules::not_built_note(&prepared));
+        }
+
+        let Prepared { app: key, action, spec, hash, image, state, input, .. } = prepared;
+        let joins = route_change::joins_deployment(&state, &spec, &action);
         let app = state.app(&key);
         let current = app.and_then(|app| app.serving.or(app.target));
         let current = current.and_then(|number| state.release(&key, number)).cloned();
@@ -173,10 +174,9 @@ impl Api {
             [concealed, state.own_secret_variables(&key)],
         );
         changed.splice(0..0, image_difference(current.as_ref().map(|release| &release.image), &image));
-        notes.extend(environment_replacement.iter().map(|it| format!("this replaces {it}")));
-        notes.extend(schedule_notes(&spec, self.store.now().unix_ms));
 
-        let (Foreseen { simulation, places, stopped }, after) = if is_deployed {
+        let mut notes = schedule_notes(&spec, self.store.now().unix_ms);
+        let (Foreseen { simulation, places, stopped }, after) = if occasion == Occasion::Deploy {
             notes.extend(quota_note(&state, &key, &action));
             // The time of the state is that of its last command, which may lie in another window.
             let mut present = state.clone();
@@ -186,6 +186,8 @@ impl Api {
             let (foreseen, after, warnings) = match foresee_state(&present, &key, action.clone()).await {
                 // The simulation cannot finish every deployment, and this deploy need not wait for it.
                 Err(Fault::Conflict(_)) if joins => (Foreseen::default(), state.clone(), Vec::new()),
+                // The findings have the reason.
+                Err(_) if is_refused => (Foreseen::default(), state.clone(), Vec::new()),
                 result => result?,
             };
             notes.extend(warnings);
@@ -194,8 +196,7 @@ impl Api {
             (Foreseen::default(), state.clone())
         };
         notes.extend(preemption_notes(&state, &after, &key));
-        let refuses_unplaced = !simulation.unplaced.is_empty()
-            && Box::pin(capacity::check_before_release_command(&state, &key, &spec, &action)).await.is_err();
+        findings.extend(notes.iter().map(|note| Finding::of_note(&key, note).with_code(code::FORECAST)));
 
         let place = |(instance, node): (String, String)| v1::PlannedPlace { instance, node };
 
@@ -206,7 +207,7 @@ impl Api {
         let unplaced =
             simulation.unplaced.iter().filter(|unplaced| auth::is_administrator() || unplaced.app == key);
 
-        let plan = v1::PlanReply {
+        let mut plan = v1::PlanReply {
             app: key.app.to_string(),
             release: equal.unwrap_or(next),
             reused: equal.is_some(),
@@ -216,14 +217,22 @@ impl Api {
             places: places.iter().map(|(name, node)| place((name.clone(), node.to_string()))).collect(),
             stopped,
             unplaced: unplaced.map(ToString::to_string).collect(),
-            notes,
             supports_overrides: true,
-            refuses_unplaced,
-            left_volumes,
-            environment_replacement: environment_replacement.unwrap_or_default(),
+            keeps_digest: input.tag.keeps_digest,
             settles: !simulation.unsettled,
             ..v1::PlanReply::default()
         };
+        plan.set_findings(&findings);
+        for finding in &findings {
+            match (finding.code.as_str(), finding.level) {
+                (code::UNCHECKED_TAG, Level::Warning) => plan.tag_warning = finding.to_note(),
+                (code::UNCHECKED_TAG, _) => plan.tag_refusal = finding.sentence(),
+                (code::REPLACED_ENVIRONMENT, _) => {
+                    plan.environment_replacement = input.environment.replacement.clone().unwrap_or_default();
+                }
+                _ => {}
+            }
+        }
         Ok((plan, after))
     }
 }

@@ -10,7 +10,6 @@ use crate::transaction::Transaction;
 use crate::{Api, Fault, StoreError};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::Instance;
@@ -183,14 +182,16 @@ impl Api {
         let state = self.store.view().state;
         let is_replaced = |instance: &Instance| roll.deploy && !roll.dry_run && roll.is_chosen(&instance.app);
         let scans: Vec<_> =
-            touched.iter().map(|key| self.replacement_notes(&state, key, None, &is_replaced)).collect();
+            touched.iter().map(|key| self.replacement_notes(&state, key, &is_replaced)).collect();
         let warnings = futures_util::future::join_all(scans).await;
 
         let mut rolled = Box::pin(self.commit_with_releases(transaction, change, roll, touched)).await?;
         for ((app, warnings), key) in rolled.iter_mut().zip(warnings).zip(touched) {
             if let Some(What::Started(rollout)) = &mut app.what {
                 rollout.warnings = warnings;
-                rollout.warnings.extend(super::reports::reverted::warning(&state, key));
+                rollout
+                    .warnings
+                    .extend(super::rules::notices::reverted::find(&state, key).map(|it| it.to_note()));
             }
         }
         Ok(rolled)
@@ -239,7 +240,7 @@ impl Api {
             if let Action::Deploy { spec, .. } = &mut action
                 && let Some(basis) = &mut Arc::make_mut(spec).basis
             {
-                basis.restores_secrets = roll.is_awaited && transaction.state().feature_level >= LEVEL_8;
+                basis.restores_secrets = roll.is_awaited;
             }
             let reply =
                 transaction.add(action).map_err(|reason| What::Refused(format!("was refused: {reason}")))?;

@@ -4,6 +4,7 @@ use super::plan::{image_difference, to_plan_differences};
 use super::refusals::privileges;
 use super::reports::{release_changes, restore_points};
 use super::rollback_target::{Choice, is_current, is_current_except_for_hash, kept_notes};
+use super::rules::{self, Candidate};
 use super::site_rollback::ExtendedSite;
 use crate::public::edits::keep;
 use crate::public::workloads::status::show;
@@ -13,8 +14,8 @@ use nodectl_images::Pin;
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::Basis;
 use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::command::{Action, Command, Reply};
+use nodectl_model::finding::{self, Finding};
 use nodectl_model::ids::ReleaseNumber;
 use nodectl_proto::v1;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub(crate) struct PreparedRollback {
     number: ReleaseNumber,
     release: Arc<Release>,
     pub action: Action,
-    pub notes: Vec<String>,
+    pub findings: Vec<Finding>,
     site: Option<ExtendedSite>,
     _pins: Vec<Pin>,
 }
@@ -47,9 +48,10 @@ impl Api {
         if !request.restore_point.is_empty() {
             return Err(Fault::Invalid("only DataRollbacks/Start takes a restore_point".into()));
         }
-        let PreparedRollback { number, release, action, mut notes, site, _pins } =
+        let PreparedRollback { number, release, action, mut findings, site, _pins } =
             Box::pin(self.prepare_rollback(&state, app, &request)).await?;
-        notes.extend(restore_points::rollback_note(&state, &app.key, number));
+        findings.extend(restore_points::rollback_warning(&state, &app.key, number));
+        let mut notes = finding::notes(&findings);
 
         let reply = self.propose_or_join(&action, None).await?;
         notes.extend(self.confirm_routes(&state, &app.key).await);
@@ -69,6 +71,7 @@ impl Api {
                 notes,
                 urls: self.ingress_report(&state).urls(&app.key, &release.spec),
                 inside: show::tcp_names(app, &release.spec),
+                findings: findings.iter().map(v1::Finding::from).collect(),
             }),
             Reply::Done | Reply::Unchanged | Reply::Forgotten | Reply::Joined { .. } => {
                 Err(Fault::Internal("the store returned no release for the rollback".into()))
@@ -91,7 +94,7 @@ impl Api {
         };
         let Choice { old, release, kept } = Box::pin(self.choose_rollback(state, app, request)).await?;
         let (number, is_edited, release) = (old.number, !Arc::ptr_eq(&old, &release), &release);
-        let mut notes = Vec::from_iter(super::reports::reverted::warning(state, &app.key));
+        let mut notes = Vec::new();
         if request.release.is_none() {
             let what =
                 if app.serving == Some(number) { "the current release" } else { "the previous release" };
@@ -130,14 +133,6 @@ impl Api {
                 app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
             notes.push(format!("count {} (from `nodectl scale`)", counts.join(" ")));
         }
-        notes.extend(crate::public::workloads::storage::volume_warnings::unmounted(
-            state,
-            &app.key,
-            &release.spec,
-        ));
-        notes.extend(
-            self.replacement_notes(state, &app.key, Some(&*release.spec), &|it| it.release != number).await,
-        );
         notes.extend(crate::public::databases::check_rollback(state, app, release)?);
 
         let mut present = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
@@ -145,28 +140,21 @@ impl Api {
         notes.extend(keep::notes(if request.discard_edits { "discarding" } else { "keeping" }, &present));
         notes.extend(kept_notes(&kept));
 
-        // Below level 8, every rollback runs the release command, and restores the secrets of its release.
-        let has_choices = state.feature_level >= LEVEL_8;
         let options = Basis {
-            runs_command: has_choices && request.run_release_command,
-            restores_secrets: has_choices && request.with_secrets,
+            runs_command: request.run_release_command,
+            restores_secrets: request.with_secrets,
             edited: if is_edited { Default::default() } else { state.basis_of(&old).edited },
             ..Basis::default()
         };
-        let skips_command = has_choices && !options.runs_command && state.has_served(&app.key, number);
+        let skips_command = !options.runs_command && state.has_served(&app.key, number);
         let action = match is_edited || site.is_some() || options.runs_command || options.restores_secrets {
             true => edited_rollback(state, release, request.force, options),
             false => Action::Rollback { app: app.key.clone(), release: number, force: request.force },
         };
-        if !skips_command {
-            Box::pin(super::refusals::capacity::check_before_release_command(
-                state,
-                &app.key,
-                &release.spec,
-                &action,
-            ))
-            .await?;
-        } else if release.spec.release_command().is_some() && request.restore_point.is_empty() {
+        let candidate = Candidate::of_rollback(state, release, &action, skips_command);
+        let of_rules = Box::pin(self.review_candidate(candidate)).await?;
+        rules::admit(&of_rules, &[])?;
+        if skips_command && release.spec.release_command().is_some() && request.restore_point.is_empty() {
             notes.push(super::rollback_target::skipped_command_note(&format!("v{number}")));
         }
 
@@ -189,7 +177,9 @@ impl Api {
         notes.extend(updated.map(|it| format!("v{} is v{number} {difference}", it.number)));
         notes.extend(release_changes::rollback_notes(state, &after, updated.unwrap_or(release)));
 
-        Ok(PreparedRollback { number, release: release.clone(), action, notes, site, _pins: pins })
+        let describe = |note: &String| Finding::of_note(&app.key, note).with_code(finding::code::ROLLBACK);
+        let findings = notes.iter().map(describe).chain(of_rules).collect();
+        Ok(PreparedRollback { number, release: release.clone(), action, findings, site, _pins: pins })
     }
 
     pub(crate) async fn compare_releases(

@@ -8,7 +8,6 @@ use nodectl_model::app::edit::Metadata;
 use nodectl_model::app::rollback::{self, Kept, Purpose, Target};
 use nodectl_model::app::volume::copies::program;
 use nodectl_model::app::{App, AppSpec, Release};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::ids::{AppKey, Digest, ReleaseNumber};
 use nodectl_proto::v1;
 use std::sync::Arc;
@@ -115,9 +114,8 @@ pub(super) fn skips_command_in_deploy(
     spec: &AppSpec,
     notes: &mut Vec<String>,
 ) -> bool {
-    let skips = state.feature_level >= LEVEL_8
-        && spec.release_command().is_some()
-        && rollback::returns_to_earlier_image(state, key, image, spec);
+    let skips =
+        spec.release_command().is_some() && rollback::returns_to_earlier_image(state, key, image, spec);
     notes.extend(skips.then(|| skipped_command_note("this image")));
     skips
 }

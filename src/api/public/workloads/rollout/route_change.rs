@@ -1,13 +1,14 @@
 //! Prepares and confirms a change of routes alone. See `model::apply::route_change`.
 
-use super::deploy::{Prepared, content_hash};
-use crate::{Api, Fault};
+use super::deploy::content_hash;
+use super::prepare::Prepared;
+use crate::Api;
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::{Basis, Metadata};
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
 use nodectl_model::app::{AppSpec, Check, Release};
 use nodectl_model::command::Action;
-use nodectl_model::ids::{AppKey, Digest};
+use nodectl_model::ids::{AppKey, Digest, ProcessName};
 use nodectl_model::instance::Instance;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
@@ -45,13 +46,12 @@ pub(super) fn without_pending_config(
 }
 
 /// Whether the deploy is that of the running deployment, perhaps with other routes, and so joins it.
-pub(super) fn joins_deployment(prepared: &Prepared) -> bool {
-    let Prepared { state, app: key, image, spec, hash, action, .. } = prepared;
+pub(super) fn joins_deployment(state: &ClusterState, spec: &AppSpec, action: &Action) -> bool {
+    let Action::Deploy { app: key, image, hash, force: false, .. } = action else { return false };
     let app = state.app(key).filter(|app| app.deployment.is_some());
     let is_same =
         |release: &Arc<Release>| release.hash == *hash || state.is_route_change(release, image, spec);
-    matches!(action, Action::Deploy { force: false, .. })
-        && app.and_then(|app| state.active_release(app)).is_some_and(is_same)
+    app.and_then(|app| state.active_release(app)).is_some_and(is_same)
 }
 
 /// The action that gives a change of routes to all live releases. `None` if the deploy changes more, or if the app
@@ -119,32 +119,40 @@ fn changed_check(old: &AppSpec, spec: &AppSpec, instance: &Instance) -> Option<F
     Some(FrontPage::new(&host, false).at(path))
 }
 
-impl Api {
-    /// Refuses a change of routes after which the app would reject its own health check. No rollout shows that, so
-    /// the app would be down after its next restart.
-    pub(crate) async fn check_health_hosts(&self, prepared: &Prepared) -> Result<(), Fault> {
-        let Prepared { state, app: key, image, spec, .. } = prepared;
-        let Some(old) = changed_release(state, key, image, spec) else { return Ok(()) };
+/// A host at which a process fails its health check.
+pub(crate) struct RejectedHost {
+    pub process: ProcessName,
+    pub host: String,
+    /// Such as `GET /up answered 400`.
+    pub answer: String,
+}
 
+impl Api {
+    /// Tries the health checks of `old`'s instances at the hosts that the routes of `spec` would give them.
+    pub(crate) async fn rejected_hosts(
+        &self,
+        state: &ClusterState,
+        old: &Release,
+        spec: &AppSpec,
+    ) -> Vec<RejectedHost> {
+        let key = &old.app;
         let ready = state.instances_of(key).filter(|it| it.release == old.number && it.is_ready());
         let checks: BTreeMap<_, _> = ready
             .filter_map(|it| Some((it.process.clone(), (it.id, changed_check(&old.spec, spec, it)?))))
             .collect();
+
+        let mut rejected = Vec::new();
         for (process, (instance, page)) in checks {
             let reply =
                 tokio::time::timeout(REJECTION_TIMEOUT, self.host.request_page(instance, &page)).await;
             if let Ok(Ok(reply)) = reply
                 && matches!(reply.outcome, PageOutcome::Status(400..=421) | PageOutcome::Rejected)
             {
-                return Err(Fault::Conflict(format!(
-                    "the health check of {key}/{process} would use the host {}, at which {}: have the app accept \
-                     that host first, as with Django's ALLOWED_HOSTS, or set {process}.health.host",
-                    page.host,
-                    page.describe(reply.outcome)
-                )));
+                let answer = page.describe(reply.outcome);
+                rejected.push(RejectedHost { process, host: page.host.to_string(), answer });
             }
         }
-        Ok(())
+        rejected
     }
 
     /// If the app serves other routes than it did `before`, waits until all reachable nodes have them. Returns a

@@ -58,7 +58,7 @@ impl Query {
         }
         if let Some((app, status)) = app.zip(reply.apps.first_mut()) {
             if let Some(release) = target::release_of(&view.state, app) {
-                status.warnings.extend(passwords::warning(&view.state, &release.spec));
+                status.warnings.extend(passwords::warning(&release.spec));
                 status.warnings.extend(exposed_routes::describe(&view.state, &app.key, &release.spec));
             }
             status.warnings.extend(self.api.layer_warnings(&view.state, app).await);

@@ -41,13 +41,6 @@ impl Api {
         records: &[VolumeRecord],
     ) -> Result<Chunks, HostError> {
         let first = records.first().ok_or_else(|| HostError::Invalid("no volume was named".into()))?;
-        if let Some(node) = state.nodes.get(&first.node).filter(|node| node.version.starts_with("0.7.")) {
-            return Err(HostError::Unable(format!(
-                "{} runs nodectl {}, which cannot copy a volume in use as of one moment: stop the app first",
-                node.name, node.version
-            )));
-        }
-
         let pauses = records.iter().filter_map(|record| state.backup_spec(&record.key)?.max_pause);
         let request = v1::LiveVolumesRequest {
             volumes: records.iter().map(Into::into).collect(),

@@ -7,17 +7,17 @@ use nodectl_model::app::volume::layer_files::{
 };
 use nodectl_model::app::volume::{Mount, Source};
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
+use nodectl_model::finding::Finding;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::Instance;
 use nodectl_model::manifest::volumes_with;
-use nodectl_proto::NEW_VOLUME_NOTE;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Proposed for data that lies beside the code. Another volume of the app may be public, as uploads often are.
 const OWN_DIRECTORY: &str = "/data";
 const PATHS_MAX: usize = 6;
 
-pub(super) struct Advice<'a> {
+pub(crate) struct Advice<'a> {
     pub state: &'a ClusterState,
     pub app: &'a App,
     /// The spec with which the next containers start.
@@ -50,16 +50,18 @@ impl<'a> Advice<'a> {
             .collect()
     }
 
-    pub fn for_replacement(&self) -> Vec<String> {
+    /// For the replacement of the instances.
+    pub fn lost_files(&self) -> Vec<Finding> {
         let describe = |(process, loss): (&ProcessName, Loss<'_>)| {
-            format!(
-                "warning: {}, and a new container starts without that data{}{}",
+            let text = format!(
+                "{}, and a new container starts without that data{}{}",
                 self.subject(process, &loss),
                 self.trash_note(process, &loss),
                 self.remedy(process, &loss.paths)
-            )
+            );
+            Finding::warning(process, text)
         };
-        self.new_volume_notes().into_iter().chain(self.losses().into_iter().map(describe)).collect()
+        self.losses().into_iter().map(describe).collect()
     }
 
     pub fn for_removal(&self) -> Vec<String> {
@@ -116,7 +118,7 @@ impl<'a> Advice<'a> {
     }
 
     /// Says with whose files each new volume starts.
-    fn new_volume_notes(&self) -> Vec<String> {
+    pub fn new_volumes(&self) -> Vec<Finding> {
         let mut notes = BTreeMap::new();
         for (instance, files) in self.found {
             let mounts = self.spec.processes.get(&instance.process).into_iter().flat_map(|it| &it.mounts);
@@ -144,7 +146,9 @@ impl<'a> Advice<'a> {
             }
         }
 
-        let describe = |(key, source)| format!("{NEW_VOLUME_NOTE}{key} starts with the files that {source}");
+        let describe = |(key, source)| {
+            Finding::note(&key, format!("the new volume {key} starts with the files that {source}"))
+        };
         notes.into_iter().map(describe).collect()
     }
 

@@ -11,8 +11,8 @@ use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::layer_files::{LayerFiles, most_wanted};
 use nodectl_model::app::volume::trash::DeletedVolume;
 use nodectl_model::app::{App, AppSpec};
-use nodectl_model::cluster::features::LEVEL_8;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::finding::{self, Finding, Level};
 use nodectl_model::ids::{AppKey, NodeId, ProcessName, TenantName};
 use nodectl_model::instance::{Desired, Instance, Phase};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,20 +29,28 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) type Filter<'a> = &'a (dyn Fn(&Instance) -> bool + Sync);
 
 impl Api {
-    /// For a command that replaces or stops the selected instances. `next` is the spec of their successors, if it
-    /// is another one.
+    /// For a command that replaces or stops the selected instances without a new release.
     pub(crate) fn replacement_notes<'a>(
         &'a self,
         state: &'a ClusterState,
         key: &'a AppKey,
-        next: Option<&'a AppSpec>,
         is_selected: Filter<'a>,
     ) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(async move { finding::notes(&self.replacement_findings(state, key, is_selected).await) })
+    }
+
+    fn replacement_findings<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        key: &'a AppKey,
+        is_selected: Filter<'a>,
+    ) -> BoxFuture<'a, Vec<Finding>> {
         Box::pin(async move {
             let Some(app) = state.app(key) else { return Vec::new() };
-            let Some(spec) = next.or_else(|| current_spec(state, app)) else { return Vec::new() };
+            let Some(spec) = current_spec(state, app) else { return Vec::new() };
             let found = self.scan_layers(state, key, is_selected).await;
-            Advice { state, app, spec, found: &found }.for_replacement()
+            let advice = Advice { state, app, spec, found: &found };
+            [advice.new_volumes(), advice.lost_files()].concat()
         })
     }
 
@@ -53,9 +61,7 @@ impl Api {
         key: &'a AppKey,
     ) -> BoxFuture<'a, Vec<String>> {
         Box::pin(async move {
-            let Some(app) = state.app(key).filter(|_| state.feature_level >= LEVEL_8) else {
-                return Vec::new();
-            };
+            let Some(app) = state.app(key) else { return Vec::new() };
             let Some(spec) = current_spec(state, app) else { return Vec::new() };
             let found = self.scan_layers(state, key, &|_| true).await;
             Advice { state, app, spec, found: &found }.for_removal()
@@ -66,10 +72,10 @@ impl Api {
     pub(crate) async fn drain_notes(&self, state: &ClusterState, node: NodeId) -> Vec<String> {
         let apps: BTreeSet<&AppKey> = state.instances_on(node).map(|instance| &instance.app).collect();
         let is_there = |instance: &Instance| instance.node == node;
-        let notes: Vec<_> =
-            apps.into_iter().map(|app| self.replacement_notes(state, app, None, &is_there)).collect();
-        let notes = join_all(notes).await.into_iter().flatten();
-        notes.filter_map(|note| note.strip_prefix("warning: ").map(str::to_owned)).collect()
+        let scans: Vec<_> =
+            apps.into_iter().map(|app| self.replacement_findings(state, app, &is_there)).collect();
+        let findings = join_all(scans).await.into_iter().flatten();
+        findings.filter(|finding| finding.level == Level::Warning).map(|finding| finding.sentence()).collect()
     }
 
     /// For `status`.

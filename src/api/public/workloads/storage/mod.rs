@@ -2,7 +2,7 @@
 
 pub(crate) mod export;
 pub(super) mod file_conflicts;
-mod layer_advice;
+pub(crate) mod layer_advice;
 pub(crate) mod layer_files;
 pub(crate) mod volume_data;
 pub(super) mod volume_lifecycle;

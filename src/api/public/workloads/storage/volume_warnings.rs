@@ -4,25 +4,30 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::copies::program;
+use nodectl_model::finding::{self, Finding, Means};
 use nodectl_model::ids::{AppKey, NodeName};
 use nodectl_model::task::Task;
 pub(crate) use nodectl_operations::node_leave::{irreplaceable, last_copy};
-use nodectl_proto::UNMOUNT_WARNING;
 use nodectl_scheduler::standby::{groups, last_copies_on};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// For deploying `spec`: one for each of [`unmounted_volumes`], and for each withdrawn standby.
 pub(crate) fn unmounted(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec<String> {
-    let warning = |record: Arc<VolumeRecord>| {
-        let key = &record.key;
-        format!(
-            "{UNMOUNT_WARNING}{key}: its data stays on disk, unused, until a release mounts {:?} again or you run `nodectl volume rm {key}`",
-            key.name
-        )
-    };
-    let warnings = unmounted_volumes(state, app, spec).into_iter().map(warning);
-    warnings.chain(withdrawn_standbys(state, app, spec)).collect()
+    let mut warnings: Vec<Finding> =
+        unmounted_volumes(state, app, spec).iter().map(|record| unmount_warning(record)).collect();
+    warnings.extend(withdrawn_standbys(state, app, spec));
+    finding::notes(&warnings)
+}
+
+pub(crate) fn unmount_warning(record: &VolumeRecord) -> Finding {
+    let key = &record.key;
+    let text = format!(
+        "this release does not mount volume {key}: its data stays on disk, unused, until a release mounts {:?} again",
+        key.name
+    );
+    Finding::warning(key, text)
+        .with_remedy("delete it afterwards", Means::Command(format!("nodectl volume rm {key}")))
 }
 
 /// The volumes that the app mounts now and would not with `spec`. A new app is compared with the volumes that an
@@ -47,7 +52,7 @@ pub(crate) fn unmounted_volumes(
 }
 
 /// For deploying `spec`: the volumes that would lose their standby.
-fn withdrawn_standbys(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec<String> {
+pub(crate) fn withdrawn_standbys(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec<Finding> {
     let mut warnings = Vec::new();
     for VolumeRecord { key, .. } in groups(state, app).into_iter().flat_map(|group| group.volumes) {
         if !spec
@@ -55,22 +60,25 @@ fn withdrawn_standbys(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec
             .values()
             .any(|it| it.placement.standby.is_some() && it.mounts_volume(app, key.slot, &key))
         {
-            warnings.push(format!(
-                "warning: this release has no standby for volume {key}, so its standby is deleted: deploy with the \
+            let text = format!(
+                "this release has no standby for volume {key}, so its standby is deleted: deploy with the \
                  `standby` key to have one"
-            ));
+            );
+            warnings.push(Finding::warning(&key, text));
         }
     }
     warnings
 }
 
 /// The commands of `run --volumes` that keep the app's instances from starting.
-pub(crate) fn opened_by_tasks(state: &ClusterState, app: &AppKey) -> Vec<String> {
+pub(crate) fn opened_by_tasks(state: &ClusterState, app: &AppKey) -> Vec<Finding> {
     let warning = |Task { id, volumes, created_by, .. }: Task| {
-        format!(
-            "warning: the command {id} of {created_by} has mounted volume {app}/{}, so its instance cannot start before that ends: `nodectl job task cancel {id}` ends it",
+        let text = format!(
+            "the command {id} of {created_by} has mounted volume {app}/{}, so its instance cannot start before that ends",
             volumes.join(", ")
-        )
+        );
+        Finding::warning(app, text)
+            .with_remedy("end it", Means::Command(format!("nodectl job task cancel {id}")))
     };
     state.tasks_with_volumes(app).into_iter().map(warning).collect()
 }

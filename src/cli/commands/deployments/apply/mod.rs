@@ -15,6 +15,7 @@ mod selection;
 pub(crate) mod step;
 mod summary;
 
+use super::consent::{self, Answers};
 use super::deploy::SourceArguments;
 use super::deploy_plan;
 use super::deploy_watch::{self, INTERRUPTED};
@@ -25,6 +26,7 @@ use clap::ValueHint;
 use cluster::guard::Guard;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
+use nodectl_model::finding::code;
 use plan::{Plan, Project};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -76,6 +78,9 @@ pub struct ApplyArguments {
     /// Deploy even if it removes a process, route or volume, replaces an environment, or instances cannot be placed yet
     #[arg(short, long)]
     yes: bool,
+    /// Consent to only this finding of the plans: CODE:SUBJECT, or CODE for all subjects (repeatable)
+    #[arg(long, value_name = "FINDING")]
+    accept: Vec<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -84,6 +89,16 @@ impl ApplyArguments {
     /// Whether it only shows the plan.
     fn is_preview(&self) -> bool {
         self.check || self.dry_run
+    }
+
+    /// A preview needs no consent.
+    fn answers(&self) -> Answers {
+        Answers {
+            yes: self.yes || self.is_preview(),
+            accepted: self.accept.clone(),
+            way: None,
+            has_accept_flag: true,
+        }
     }
 
     /// The flags that every deploy gets.
@@ -95,7 +110,7 @@ impl ApplyArguments {
         };
         source.build.pull = self.pull;
         source.build.is_plan = self.is_preview();
-        source.build.deploy_environment.replace = self.yes || self.is_preview();
+        source.build.deploy_environment.replace = self.answers().may_accept(code::REPLACED_ENVIRONMENT);
         source.build.reuse_unchanged = true;
         source
     }
@@ -126,6 +141,8 @@ pub async fn run(mut args: ApplyArguments, client: Client) -> anyhow::Result<Exi
     }
     if args.dry_run {
         summary.show(&out)?;
+        let given = Answers { yes: args.yes, ..args.answers() };
+        plan.deploys().for_each(|plan| consent::show_needed(&out, plan, &given));
         let unplaced: Vec<&str> =
             plan.deploys().flat_map(|plan| &plan.unplaced).map(String::as_str).collect();
         if unplaced.is_empty() || args.yes {
@@ -138,7 +155,7 @@ pub async fn run(mut args: ApplyArguments, client: Client) -> anyhow::Result<Exi
     }
 
     if !args.yes {
-        plan.confirm(&out)?;
+        plan.confirm(&out, &args.answers())?;
     }
     let code = Box::pin(perform(plan, &mut summary, &args, &client, &out)).await;
 

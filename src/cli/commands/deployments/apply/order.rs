@@ -10,6 +10,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub(crate) struct ManifestFile {
     pub path: PathBuf,
+    pub text: Arc<str>,
     /// The environment whose overrides were applied.
     pub environment: Option<String>,
     /// The apps of that environment that it depends on, by their top-level names.
@@ -67,6 +68,7 @@ impl ManifestFile {
         let variants = manifest::parse_environments(&path.display().to_string(), text)?;
         Ok(Self {
             path: path.to_owned(),
+            text: text.into(),
             environment: None,
             renamed_apps: BTreeMap::new(),
             variants: Arc::new(variants),

@@ -14,6 +14,7 @@ use super::order::{self, ManifestFile};
 use super::selection;
 use super::step::{self, Action, Earlier, Step};
 use crate::client::Client;
+use crate::commands::deployments::consent::{self, Answers};
 use crate::commands::deployments::deploy::DeployArguments;
 use crate::commands::deployments::deploy_plan;
 use crate::commands::projects::planned::Planned;
@@ -186,7 +187,9 @@ impl Plan {
         earlier.changes = perform::assumed(&self.changes);
         for (key, source) in file.wanted.project.keys().zip(sources) {
             let name = source.name.clone();
-            let flags = DeployArguments { what: args.source(), force: args.force, ..Default::default() };
+            let Answers { yes, accepted: accept, .. } = args.answers();
+            let flags =
+                DeployArguments { what: args.source(), force: args.force, yes, accept, ..Default::default() };
             let start = (!args.is_preview()).then_some(&earlier.start);
             let planned = Box::pin(Planned::make(source, flags, &earlier.changes, start, client, out)).await;
             let planned = planned.with_context(|| file.error(&["project", key], "invalid project"))?;
@@ -248,17 +251,18 @@ impl Plan {
     pub fn removals(&self) -> Vec<Removal> {
         let mut removals = losses::removals(&self.file, &self.changes);
         for plan in self.deploys() {
-            let names =
-                deploy_plan::taken_away(plan).into_iter().map(|part| format!("{part} of app {}", plan.app));
+            let parts = consent::removed_parts(&plan.all_findings());
+            let names = parts.into_iter().map(|part| format!("{part} of app {}", plan.app));
             removals.extend(names.map(|name| Removal { name, before: String::new() }));
         }
         removals
     }
 
     /// As a deploy does, asks a person before anything is removed.
-    pub fn confirm(&self, out: &Out) -> anyhow::Result<()> {
+    pub fn confirm(&self, out: &Out, answers: &Answers) -> anyhow::Result<()> {
+        answers.check_all(out, self.deploys())?;
         for plan in self.deploys() {
-            deploy_plan::confirm(out, plan).map_err(|error| error.context(plan.app.clone()))?;
+            answers.confirm(out, plan).map_err(|error| error.context(plan.app.clone()))?;
         }
 
         let removals = losses::removals(&self.file, &self.changes);

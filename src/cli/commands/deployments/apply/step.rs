@@ -8,20 +8,22 @@ use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments}
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::request_of;
 use crate::commands::deployments::deploy_watch::{self, Rollout};
+use crate::commands::deployments::preflight::{self, Preflight};
 use crate::commands::images::build::working_revision;
 use crate::commands::projects::manage::{app_of, list_apps};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, plain};
 use anyhow::Context;
-use nodectl_model::cluster::features::LEVEL_8;
+use nodectl_model::finding::{self, Finding, Level};
 use nodectl_proto::v1::assumed_change::Kind;
 use nodectl_proto::v1::deploy_request::Source;
 use nodectl_proto::v1::{
     App, AppStatus, AssumedChange, DeployCondition, DeployRequest, EnvironmentContext, ListAppsReply,
-    PlanDifference, PlanReply, StatusRequest, TagPolicy,
+    ManifestSource, PlanDifference, PlanReply, StatusRequest, TagPolicy,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 /// The action that brings an app to its manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,14 +73,17 @@ pub(super) async fn plan_all(
     out: &Out,
 ) -> anyhow::Result<Vec<Step>> {
     let failed = |subject: &str| format!("could not plan {subject}, so nothing was deployed");
+    let preflight = preflight(files, earlier, args, out);
     let mut waiting = Vec::new();
     for file in files {
         let status = earlier.start.apps.iter().find(|status| app_of(status) == file.app());
-        let prepared = Step::prepare(file, status, earlier, args, client, out).await;
-        waiting.push(prepared.with_context(|| failed(file.app()))?);
+        let prepared = Step::prepare(file, status, earlier, &preflight, args, client, out).await;
+        let subject =
+            if prepared.as_ref().is_err_and(preflight::is_refusal) { "the apps" } else { file.app() };
+        waiting.push(prepared.with_context(|| failed(subject))?);
     }
 
-    let plans = plan_batch(&waiting, earlier, client, out).await.with_context(|| failed("the apps"))?;
+    let plans = plan_batch(&waiting, earlier, args, client, out).await.with_context(|| failed("the apps"))?;
     let mut plans = plans.into_iter().filter(|plan| files.iter().any(|file| file.app() == plan.app));
     // The builds may have taken minutes.
     let mut apps = statuses(client).await?;
@@ -97,6 +102,30 @@ pub(super) async fn plan_all(
     Ok(steps)
 }
 
+/// The plan of all apps that precedes the first build.
+fn preflight(files: &[ManifestFile], earlier: &Earlier, args: &ApplyArguments, out: &Out) -> Arc<Preflight> {
+    let request_of = |file: &ManifestFile| DeployRequest {
+        source: Some(Source::Manifest(ManifestSource {
+            file_name: file.path.display().to_string(),
+            text: file.text.to_string(),
+        })),
+        environment: file.environment.clone().unwrap_or_default(),
+        environment_context: environment_context(file, args),
+        reset_scale: args.reset_scale && !earlier.keeps_scale.contains(file.app()),
+        discard_edits: args.discard_edits,
+        ..DeployRequest::default()
+    };
+    let batch: Vec<DeployRequest> =
+        earlier.deploys.iter().cloned().chain(files.iter().map(request_of)).collect();
+    let first = batch.first().cloned().unwrap_or_default();
+    Preflight::new(DeployRequest { batch, assumed: earlier.changes.clone(), ..first }, args.answers(), out)
+}
+
+fn environment_context(file: &ManifestFile, args: &ApplyArguments) -> Option<EnvironmentContext> {
+    let name = args.environment.clone()?;
+    Some(EnvironmentContext { name, renamed_apps: file.renamed_apps.clone() })
+}
+
 async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<String, AppStatus>> {
     Ok(list_apps(client).await?.apps.into_iter().map(|status| (app_of(&status).to_owned(), status)).collect())
 }
@@ -105,6 +134,7 @@ async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<String, AppStatus>
 async fn plan_batch(
     steps: &[Step],
     earlier: &Earlier,
+    args: &ApplyArguments,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<Vec<PlanReply>> {
@@ -112,7 +142,7 @@ async fn plan_batch(
         earlier.deploys.iter().cloned().chain(steps.iter().map(Step::plan_request)).collect();
     let Some(first) = batch.first().cloned() else { return Ok(Vec::new()) };
     let message = DeployRequest { batch, assumed: earlier.changes.clone(), ..first };
-    Ok(deploy_plan::fetch(client, out, message).await?.batch)
+    Ok(deploy_plan::fetch(client, out, message, &args.answers()).await?.batch)
 }
 
 impl Step {
@@ -120,6 +150,7 @@ impl Step {
         file: &ManifestFile,
         status: Option<&AppStatus>,
         earlier: &Earlier,
+        preflight: &Arc<Preflight>,
         args: &ApplyArguments,
         client: &Client,
         out: &Out,
@@ -146,19 +177,8 @@ impl Step {
             }
         }
 
-        source.build.deploy_environment.context = args
-            .environment
-            .as_ref()
-            .map(|name| EnvironmentContext { name: name.clone(), renamed_apps: file.renamed_apps.clone() });
-        // A server of 0.7 would deploy it with production's app.
-        let mut dependencies = file.manifest().spec.network.depends_on.iter();
-        if let Some(entry) =
-            dependencies.find(|it| it.alias.is_some() && earlier.start.feature_level < LEVEL_8)
-        {
-            let problem =
-                format!("until all nodes run 0.8, name {} in the environment's depends_on", entry.app);
-            return Err(Failure::of_manifest(vec![file.manifest().dependency_error(entry, problem)]).into());
-        }
+        source.build.deploy_environment.context = environment_context(file, args);
+        source.build.preflight = Some(preflight.clone());
 
         let mut notes = Vec::new();
         let mut request = request_of(&source, client, out, &mut notes).await?;
@@ -177,7 +197,7 @@ impl Step {
             began_at_index: earlier.start.index,
             deployment: status.and_then(|status| status.deployment.as_ref()).map_or(0, |it| it.id),
         });
-        let request = DeployRequest { force: args.force, leave_volumes: args.yes, condition, ..request };
+        let request = DeployRequest { force: args.force, condition, ..request };
         let file = file.clone();
         Ok(Self {
             file,
@@ -201,9 +221,8 @@ impl Step {
             self.notes.push(format!("{} takes over routes from {giver}", plan.app));
         }
         self.request.takes_routes_from.clone_from(&plan.takes_routes_from);
-        // This plan is confirmed before the deploy. The server refuses a loss that only a later one has.
-        self.request.leave_volumes |= !plan.left_volumes.is_empty();
-        self.request.replace_environment |= !plan.environment_replacement.is_empty();
+        // This plan is confirmed before the deploy. The server refuses a finding that only a later one has.
+        self.request.accept_plan(&plan);
         self.request.use_planned_image(&plan);
         self.tag_refusal.clone_from(&plan.tag_refusal);
         self.plan = plan;
@@ -301,9 +320,11 @@ impl Step {
 
     /// Shows the plan. An unchanged app takes one line.
     pub fn show(&self, out: &Out) -> anyhow::Result<()> {
-        let notes = self.notes.iter().chain(&self.plan.notes);
-        let shown = notes.filter(|note| self.action != Action::Keep || note.starts_with("warning:"));
-        deploy_plan::show(out, &self.plan, &shown.cloned().collect::<Vec<_>>())?;
+        let mut findings: Vec<Finding> =
+            self.notes.iter().map(|it| Finding::of_note(&self.plan.app, it)).collect();
+        findings.extend(self.plan.all_findings());
+        findings.retain(|finding| self.action != Action::Keep || finding.level > Level::Note);
+        deploy_plan::show(out, &self.plan, &finding::notes(&findings))?;
 
         if self.action == Action::Stopped {
             let app = &self.plan.app;

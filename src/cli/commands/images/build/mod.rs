@@ -125,6 +125,9 @@ pub struct BuildOptions {
     /// The environment of the deploy, which the server checks before the build.
     #[arg(skip)]
     pub deploy_environment: Box<v1::BuildEnvironment>,
+    /// Runs before the first build of a command.
+    #[arg(skip)]
+    pub preflight: Option<Arc<crate::commands::deployments::preflight::Preflight>>,
     /// Build secrets that are already read, by id.
     #[arg(skip)]
     pub secret_values: BTreeMap<String, bytes::Bytes>,

@@ -46,12 +46,16 @@ impl SharedBuild {
     async fn build(
         &self,
         client: &Client,
+        options: &BuildOptions,
         spec: v1::BuildSpec,
         context: Context,
         limits: LimitArguments,
     ) -> anyhow::Result<String> {
         if let Some(known) = self.image.get() {
             return Ok(known.clone());
+        }
+        if let Some(preflight) = &options.preflight {
+            Box::pin(preflight.check(client)).await?;
         }
         let image = submit(client, spec, context, limits).await?.image;
         Ok(self.image.get_or_init(|| image).clone())
@@ -74,7 +78,7 @@ pub(crate) async fn for_deploy(
     spec.source_hash = hash(files.portable, &lasting(settings(&spec)));
     let limits = project.limits(LimitArguments::default());
     if !options.reuse_unchanged && !options.is_plan {
-        return shared.build(client, spec, context, limits).await;
+        return shared.build(client, options, spec, context, limits).await;
     }
 
     let message = v1::FindBuildRequest {
@@ -100,7 +104,7 @@ pub(crate) async fn for_deploy(
         return Ok(if is_unchanged { found.image } else { UNBUILT_IMAGE.to_owned() });
     }
 
-    let digest = shared.build(client, spec, context, limits).await?;
+    let digest = shared.build(client, options, spec, context, limits).await?;
     if options.reuse_unchanged {
         remove_unused_names(client, app, &former_name).await?;
     }

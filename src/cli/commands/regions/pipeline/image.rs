@@ -1,9 +1,11 @@
 //! Finds or builds the pipeline's image in the first step's cluster.
 
 use super::Pipeline;
+use crate::commands::deployments::consent::Answers;
 use crate::commands::deployments::deploy_method::site_dir;
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::build_site;
+use crate::commands::deployments::preflight::Preflight;
 use crate::commands::deployments::site::Folder;
 use crate::commands::images::build::{self, Project};
 use crate::commands::images::image::short_digest;
@@ -94,7 +96,7 @@ impl Source {
                     // A plan follows the tag.
                     let mut message = first.deploy_request(name, true);
                     message.set_tag_policy(v1::TagPolicy::Follow);
-                    plan = deploy_plan::fetch(client, out, message).await?;
+                    plan = deploy_plan::fetch(client, out, message, &Answers::of_yes(true)).await?;
                     notes.extend(Some(plan.tag_warning).filter(|warning| !warning.is_empty()));
                 }
                 let image = self.find(pipeline).await?;
@@ -116,6 +118,9 @@ impl Source {
                     v1::ManifestSource { file_name: first.file_name.clone(), text: first.text.clone() };
                 options.deploy_environment.manifest = Some(manifest);
                 options.deploy_environment.name = first.destination.environment.clone().unwrap_or_default();
+                // Each step asks for its own consents, when it is reached.
+                let request = first.deploy_request(nodectl_proto::UNBUILT_IMAGE, true);
+                options.preflight = Some(Preflight::new(request, Answers::of_yes(true), out));
                 self.image(build::for_deploy(client, project, &options, first.app(), &mut notes).await?)
             }
         };

@@ -8,6 +8,7 @@ use super::target::Target;
 use super::{Pipeline, RunArguments};
 use crate::advice::{Selection, with_client};
 use crate::client::request_within;
+use crate::commands::deployments::consent::Answers;
 use crate::commands::deployments::deploy::{DEPLOY_WITHIN, follow_started};
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_watch::{self, Rollout};
@@ -160,9 +161,7 @@ impl Run<'_> {
             }
             Progress::Pending => {
                 deploy_plan::show(out, &plan, &plan.notes)?;
-                if !self.args.yes {
-                    deploy_plan::confirm(out, &plan)?;
-                }
+                Answers::of_yes(self.args.yes).confirm(out, &plan)?;
                 target.while_reachable(timeout, self.roll_out(target, &plan)).await?
             }
         };
@@ -209,8 +208,7 @@ impl Run<'_> {
     async fn roll_out(&self, target: &Target, confirmed: &PlanReply) -> anyhow::Result<ExitCode> {
         let mut message = target.deploy_request(&self.image.digest, self.args.force);
         message.may_roll_back = !self.args.run_release_command;
-        message.leave_volumes = self.args.yes || !confirmed.left_volumes.is_empty();
-        message.replace_environment = self.args.yes || !confirmed.environment_replacement.is_empty();
+        message.accept_plan(confirmed);
         let message = request_within(message, DEPLOY_WITHIN);
         let reply = target.client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner();
         let notes: Vec<String> =

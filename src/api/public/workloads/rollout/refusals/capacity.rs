@@ -7,8 +7,8 @@ use crate::public::workloads::rollout::plan;
 use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, AppSpec, ProcessSpec, grace, memory};
-use nodectl_model::command::Action;
+use nodectl_model::app::{AppSpec, ProcessSpec, grace, memory};
+use nodectl_model::command::{Action, Rejection};
 use nodectl_model::ids::{AppKey, Digest, ProcessName};
 use nodectl_model::resources::{Bytes, Cpu, Resources};
 use nodectl_scheduler::simulate::{all_back, blocked_restarts};
@@ -39,17 +39,12 @@ pub(in crate::public::workloads) fn apply_defaults(
     }
 }
 
-/// Refuses a release whose instances cannot be placed, if it has a release command. A migration cannot be undone.
+/// Refuses a release with a release command if its instances cannot be placed. A migration cannot be undone.
 pub(in crate::public::workloads) async fn check_before_release_command(
     state: &ClusterState,
     app: &AppKey,
-    spec: &AppSpec,
     action: &Action,
 ) -> Result<(), Fault> {
-    if spec.release_command().is_none() {
-        return Ok(());
-    }
-
     // Returning to the serving release only ends a rollout, which must always be possible.
     let serving = state.app(app).and_then(|app| app.serving);
     if matches!(action, Action::Rollback { release, .. } if Some(*release) == serving) {
@@ -65,30 +60,13 @@ pub(in crate::public::workloads) async fn check_before_release_command(
     check_capacity(state, app, &action, hint).await
 }
 
-/// Checks a release's instance counts. If `app` is given, its `scale` counts override the spec.
-pub(crate) fn check(
-    state: &ClusterState,
-    key: &AppKey,
-    spec: &AppSpec,
-    app: Option<&App>,
-) -> Result<(), Fault> {
-    let count = |name: &ProcessName, process: &ProcessSpec| match app {
-        Some(app) => app.count(name, process),
-        None => process.count,
-    };
-    spec.processes
-        .iter()
-        .filter(|(_, process)| !process.placement.extent.follows_nodes())
-        .try_for_each(|(name, process)| check_count(state, key, name, process, count(name, process)))
-}
-
 pub(crate) fn check_count(
     state: &ClusterState,
     key: &AppKey,
     name: &ProcessName,
     process: &ProcessSpec,
     count: u32,
-) -> Result<(), Fault> {
+) -> Result<(), Rejection> {
     let placement = &process.placement;
     let takes =
         |node: &&_| placement.pool.has(node) && placement.constraints.iter().all(|one| one.holds(node));
@@ -106,7 +84,7 @@ pub(crate) fn check_count(
 
     let disk =
         if need.disk_bytes > 0 { format!(", {} of disk", Bytes(need.disk_bytes)) } else { String::new() };
-    Err(Fault::Conflict(format!(
+    Err(Rejection::Conflict(format!(
         "{count} of {key}/{name} can't run here: at {} of CPU, {} of memory{disk} each, \
          the eligible nodes have room for {capacity} even when empty; request fewer or smaller instances, or \
          add a node (`nodectl node ls`)",

@@ -1,11 +1,9 @@
-//! Refuses a deploy, and its build, that would mix two environments. `app::environment` has the rules.
-//!
-//! Rollbacks, reverts, edits and changes of config are never refused here.
+//! Selects the environment of a deploy, and refuses a build that would mix two. `app::environment` decides.
 
 use crate::public::edits::keep::SpecFrom;
 use crate::public::forge::confinement;
-use crate::public::workloads::rollout::deploy::Prepared;
 use crate::public::workloads::rollout::deploy_source::{By, DeploySource};
+use crate::public::workloads::rollout::rules::{self, safety::replaced_environment};
 use crate::{Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::environment::{Context, Outcome};
@@ -29,11 +27,8 @@ pub(in crate::public::workloads) fn select(
     }
 }
 
-pub(crate) fn check_consent(prepared: &Prepared, has_consent: bool) -> Result<(), Fault> {
-    refuse_replacement(&prepared.app, prepared.environment_replacement.as_deref(), has_consent)
-}
-
-/// Checks the deploy that follows a build, and returns its dependencies.
+/// Checks the deploy that follows a build, and returns its dependencies. A build may migrate, so this does not rely
+/// on its client to have planned.
 pub(crate) fn check_build(
     state: &ClusterState,
     tenant: &TenantName,
@@ -47,7 +42,12 @@ pub(crate) fn check_build(
     auth::check_app(&key)?;
 
     let outcome = plan(state, &key, &mut manifest, context(given.context.clone(), given.variables.clone()))?;
-    refuse_replacement(&key, outcome.replacement.as_deref(), given.replace)?;
+    if !outcome.shared.is_empty() {
+        return Err(Fault::Manifest(outcome.shared));
+    }
+    if !given.replace {
+        rules::admit(replaced_environment::find(&key, &outcome).as_slice(), &[])?;
+    }
     Ok(manifest.spec.network.depends_on)
 }
 
@@ -73,14 +73,5 @@ fn plan(
 
     let mut names = context.renamed_apps.keys().chain([&context.name]).filter(|name| !name.is_empty());
     names.try_for_each(|name| crate::public::workloads::target::app_name(name).map(drop))?;
-    state.plan_environment(key, manifest, &context).map_err(Fault::Manifest)
-}
-
-fn refuse_replacement(app: &AppKey, replacement: Option<&str>, has_consent: bool) -> Result<(), Fault> {
-    let Some(replacement) = replacement.filter(|_| !has_consent) else { return Ok(()) };
-    Err(Fault::Conflict(format!(
-        "this would replace {replacement} in app {app}, so nothing was changed: select the app's environment with \
-         --environment, give the other one an app of its own, or use --yes (-o yes for a push; replace_environment \
-         in the API)"
-    )))
+    Ok(state.plan_environment(key, manifest, &context))
 }

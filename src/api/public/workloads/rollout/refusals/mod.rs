@@ -1,10 +1,9 @@
-//! The checks that refuse a deploy before it changes anything.
+//! The checks that a deploy shares with other requests, such as builds, `scale` and `status`. A deploy makes them
+//! through `rules`, except for `privileges`, which must refuse before anything else is revealed.
 
 pub mod capacity;
 pub(crate) mod environments;
 pub(crate) mod exposed_routes;
-pub(super) mod former_name;
-pub(crate) mod left_volumes;
 pub(crate) mod privileges;
 pub(super) mod site_files;
 pub(crate) mod superseded;

@@ -58,6 +58,25 @@ pub(crate) fn check_confinement(state: &ClusterState, key: &AppKey, spec: &AppSp
     check_withdrawn(state, key, spec)
 }
 
+/// Refuses a new `after` that names the job of an app which the caller does not see, because a job's messages tell of
+/// its upstream jobs. Entries that were accepted before stay, so that the app's own token can deploy it again.
+pub(crate) fn check_upstream_jobs(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    let current = state.newest_jobs(&key.tenant, &key.app);
+    for job in &spec.jobs {
+        let before = current.iter().find(|old| old.name == job.name).map_or(&[][..], |old| &old.after[..]);
+        for entry in job.after.iter().filter(|entry| !before.contains(entry)) {
+            let owner = AppKey { tenant: key.tenant.clone(), app: entry.app_or(&key.app).clone() };
+            if !auth::sees_app(&owner) {
+                let name = &job.name;
+                return Err(Fault::Denied(format!(
+                    "job {name} cannot run after {entry}: you have no role for app {owner}"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Whether the caller has supplied the value itself, as with `--env` or `app set`.
 fn is_own_password(state: &ClusterState, key: &AppKey, name: &SecretName) -> bool {
     let id = SecretId { tenant: key.tenant.clone(), name: name.clone() };

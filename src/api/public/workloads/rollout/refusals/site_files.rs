@@ -1,17 +1,15 @@
-//! Names the private files that a static site leaves out, and refuses to withdraw one silently: if the running release
-//! serves it, it has either leaked or is a download.
+//! Finds and describes the private files that a static site serves, for deploys and `status`.
 
 use crate::host::Image;
 use crate::public::images::carry_over::on_disk;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::RouteSpec;
+use nodectl_model::app::Release;
 use nodectl_model::ids::{AppKey, Digest};
-use nodectl_model::routes::exposure::adds_restriction;
 use nodectl_project::label::some_of;
 use nodectl_project::private_files::{self, LEFT_OUT_LABEL, PrivateFiles};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A deploy must also work when the nodes that hold the running image are down.
@@ -23,45 +21,30 @@ const SEARCHES_KEPT: usize = 256;
 /// The example line lists at most this many files.
 const LISTED_MAX: usize = 5;
 
+/// The private files in the image of a serving release.
+pub(crate) struct ServedFiles {
+    pub release: Arc<Release>,
+    pub files: Result<PrivateFiles, Fault>,
+}
+
 impl Api {
-    /// Returns the note on the files that `image` leaves out.
-    pub(crate) async fn check_site_files(
+    /// `None` unless `image` leaves private files out, and replaces the image of a serving release.
+    pub(crate) async fn served_site_files(
         &self,
         state: &ClusterState,
         key: &AppKey,
-        (digest, image): (&Digest, &Image),
-        routes: &[RouteSpec],
-    ) -> Result<Option<String>, Fault> {
-        let left_out = private_files::left_out(&image.labels);
-        if left_out.is_empty() {
-            return Ok(None);
+        digest: &Digest,
+        image: &Image,
+    ) -> Option<ServedFiles> {
+        let app = state.app(key)?;
+        let is_deployed = state.base_release(app).is_some_and(|it| it.image == *digest);
+        if is_deployed || private_files::left_out(&image.labels).is_empty() {
+            return None;
         }
 
-        let app = state.app(key);
-        let is_deployed = app.and_then(|app| state.base_release(app)).is_some_and(|it| it.image == *digest);
-        let serving = app.and_then(|app| state.release(key, app.serving?)).filter(|_| !is_deployed);
-        let note =
-            format!("left out {}; to publish such a file, {}", describe(&left_out), listing(&left_out));
-        let Some(release) = serving else { return Ok(Some(note)) };
-
-        let number = release.number;
-        let mut served = match self.served_private_files(&release.image, DEPLOY_TIMEOUT).await {
-            Ok(served) => served,
-            Err(error) => return Ok(Some(format!("warning: {note}. v{number} may have served it: {error}"))),
-        };
-        served.retain(|path, _| left_out.contains_key(path));
-        if served.is_empty() {
-            return Ok(Some(note));
-        }
-
-        let finding = format!("v{number} of {key} serves {}", describe(&served));
-        if adds_restriction(&release.spec.routes, routes) {
-            return Ok(Some(format!(
-                "warning: {finding}, which this release leaves out. {}",
-                advice(&served)
-            )));
-        }
-        Err(Fault::Conflict(format!("nothing was deployed, because {finding}. {}", advice(&served))))
+        let release = state.release(key, app.serving?)?.clone();
+        let files = self.served_private_files(&release.image, DEPLOY_TIMEOUT).await;
+        Some(ServedFiles { release, files })
     }
 
     /// The warning for a site that was built before private files were left out.
@@ -113,11 +96,11 @@ fn searched() -> MutexGuard<'static, BTreeMap<Digest, PrivateFiles>> {
     searched
 }
 
-fn describe(files: &PrivateFiles) -> String {
+pub(crate) fn describe(files: &PrivateFiles) -> String {
     some_of(&files.iter().map(|(path, kind)| format!("{path} ({kind})")).collect::<Vec<_>>())
 }
 
-fn advice(files: &PrivateFiles) -> String {
+pub(crate) fn advice(files: &PrivateFiles) -> String {
     format!(
         "Unless such a file is meant to be public, it has leaked: remove it, or untrack it and list it in .gitignore, \
          then deploy and replace the credentials in it. For a download, {}",
@@ -125,7 +108,7 @@ fn advice(files: &PrivateFiles) -> String {
     )
 }
 
-fn listing(files: &PrivateFiles) -> String {
+pub(crate) fn listing(files: &PrivateFiles) -> String {
     let paths: Vec<&String> = files.keys().take(LISTED_MAX).collect();
     format!("add downloads = {paths:?} to [build] in nodectl.toml")
 }

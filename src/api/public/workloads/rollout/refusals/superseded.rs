@@ -3,9 +3,9 @@
 //! Code is as old as the start of the build that it came from, or else as its deploy. Changes of config,
 //! restarts and rebuilds on a newer stack bring no code, and so do not count.
 
-use crate::Fault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::DeploymentStatus;
+use nodectl_model::command::Rejection;
 use nodectl_model::ids::{AppKey, Digest};
 use nodectl_model::task::Kind;
 
@@ -27,7 +27,7 @@ pub(in crate::public::workloads) fn check(
     state: &ClusterState,
     app: &AppKey,
     image: &Digest,
-) -> Result<(), Fault> {
+) -> Result<(), Rejection> {
     let tasks = state.tasks();
     let builds = tasks.iter().filter(|task| task.kind == Kind::Build && task.tenant == app.tenant.as_str());
     let builds = builds.filter_map(|task| {
@@ -50,7 +50,7 @@ pub(in crate::public::workloads) fn check(
 
     match newer_release(&builds.collect::<Vec<_>>(), &deploys.collect::<Vec<_>>(), image.as_str()) {
         None => Ok(()),
-        Some(release) => Err(Fault::Conflict(format!(
+        Some(release) => Err(Rejection::Conflict(format!(
             "not deployed: {app} v{release} was deployed during this build, by a command that started \
              later; deploy again to replace it"
         ))),

@@ -17,8 +17,8 @@ pub(in crate::public::workloads) fn warning(view: &View, app: &AppKey, since: Ti
     })
 }
 
-/// A rolling deploy returns before its old instances have stopped, so the next deploy reports their kill.
-pub(in crate::public::workloads) fn note_for_next_deploy(view: &View, app: &AppKey) -> Option<String> {
+/// As [`warning`], since the end of the app's last deployment.
+pub(in crate::public::workloads) fn since_last_deploy(view: &View, app: &AppKey) -> Option<String> {
     let finished_at = view.state.deployments_of(app).last()?.finished_at?;
-    warning(view, app, finished_at).map(|text| format!("warning: {text}"))
+    warning(view, app, finished_at)
 }

@@ -4,6 +4,4 @@ pub(crate) mod command_output;
 pub(crate) mod kills;
 pub(crate) mod release_changes;
 pub(crate) mod restore_points;
-pub(crate) mod reverted;
 pub(crate) mod socket_io;
-pub(super) mod task_volumes;

@@ -5,6 +5,7 @@ use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::copies::program;
 use nodectl_model::app::{Deployment, Release};
 use nodectl_model::backup::restore_point::{Missing, Occasion};
+use nodectl_model::finding::{Finding, code};
 use nodectl_model::ids::{AppKey, ReleaseNumber};
 use nodectl_proto::v1;
 
@@ -31,7 +32,11 @@ pub(in crate::public::workloads) fn warning(state: &ClusterState, deployment: &D
 }
 
 /// For a rollback to `release` that leaves the data as it is.
-pub(crate) fn rollback_note(state: &ClusterState, app: &AppKey, release: ReleaseNumber) -> Option<String> {
+pub(crate) fn rollback_warning(
+    state: &ClusterState,
+    app: &AppKey,
+    release: ReleaseNumber,
+) -> Option<Finding> {
     let point = state.point_after(app, release)?;
     let risk = match point.occasion {
         Occasion::ReleaseCommand(_) => "newer",
@@ -42,8 +47,9 @@ pub(crate) fn rollback_note(state: &ClusterState, app: &AppKey, release: Release
         Ok(_) => format!("to return the data to {} too: {command}", format_time(point.at_ms, "UTC")),
         Err(missing) => format!("`{command}` has no restore point to return to: {missing}"),
     };
-    Some(format!(
-        "warning: the schema may be {risk} than v{release} expects, since {} followed it; {advice}",
+    let text = format!(
+        "the schema may be {risk} than v{release} expects, since {} followed it; {advice}",
         point.occasion
-    ))
+    );
+    Some(Finding::warning(app, text).with_code(code::ROLLBACK))
 }

@@ -1,11 +1,14 @@
 //! Tells a deploy that its tasks run without the image's entrypoint. `model::task::access` has the rules.
 
-use nodectl_model::app::AppSpec;
+use crate::public::workloads::rollout::prepare::Input;
+use crate::public::workloads::rollout::rules::Candidate;
+use nodectl_model::finding::Finding;
 use nodectl_model::manifest::PROCESS_OF_RELEASE;
 use nodectl_project::launcher;
 
-/// `None` unless a job or the release command may skip `entrypoint`, the image's.
-pub(crate) fn entrypoint_note(spec: &AppSpec, entrypoint: &[String]) -> Option<String> {
+pub(crate) fn check(candidate: &Candidate<'_>, input: &Input) -> Vec<Finding> {
+    let spec = &input.declared;
+    let entrypoint = &input.image.entrypoint;
     let command =
         spec.release_command().filter(|(name, _)| name.as_str() == PROCESS_OF_RELEASE).map(|(_, it)| it);
     let mut tasks = spec.jobs.iter().map(|job| &job.process).chain(command);
@@ -13,7 +16,12 @@ pub(crate) fn entrypoint_note(spec: &AppSpec, entrypoint: &[String]) -> Option<S
         && !entrypoint.is_empty()
         && launcher::of_entrypoint(entrypoint).is_none()
         && tasks.any(|task| task.container.entrypoint.is_none() && !task.container.skips_volumes);
-    is_skipped.then(|| {
-        format!("tasks that mount a volume skip the image's entrypoint; a task's entrypoint = {entrypoint:?} runs it")
-    })
+    if !is_skipped {
+        return Vec::new();
+    }
+
+    let text = format!(
+        "tasks that mount a volume skip the image's entrypoint; a task's entrypoint = {entrypoint:?} runs it"
+    );
+    vec![Finding::note(candidate.key, text)]
 }
