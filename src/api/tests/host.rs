@@ -42,6 +42,8 @@ pub struct TestHost {
     pub fails_scans: Mutex<bool>,
     /// The data in the writable layer of every instance.
     pub layer: Mutex<LayerFiles>,
+    /// Set if the cluster may keep backups on its own disks. Counts the times that the API has asked.
+    pub built_in_store: Mutex<Option<watch::Sender<u32>>>,
 }
 
 impl TestHost {
@@ -103,6 +105,11 @@ pub fn digest_of(content: &[u8]) -> Digest {
 
 #[tonic::async_trait]
 impl Host for TestHost {
+    fn has_built_in_store(&self) -> bool {
+        let questions = self.built_in_store.lock().unwrap();
+        questions.as_ref().inspect(|questions| questions.send_modify(|count| *count += 1)).is_some()
+    }
+
     fn node(&self, _: Option<NodeId>) -> NodeHandle<'_> {
         NodeHandle::Local(self)
     }

@@ -3,6 +3,7 @@
 
 mod access;
 mod apps;
+mod backups;
 mod batch;
 mod blobs;
 mod config;

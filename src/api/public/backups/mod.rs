@@ -85,6 +85,7 @@ impl v1::backups_server::Backups for Api {
 
     async fn run(&self, request: Request<v1::BackupSelection>) -> Reply<v1::BackupOperations> {
         let selector = Selector::of(request.get_ref())?;
+        self.await_built_in_store().await?;
         let now_ms = self.store.now().unix_ms;
         Ok(Response::new(
             self.queue_backup_work(false, &|state| requests::back_up(state, &selector, now_ms)).await?,

@@ -32,11 +32,23 @@ impl Api {
     /// Gives the leader some time to read the store, so that a command which follows a rebuild or `backups set`
     /// finds the newest backups.
     pub(in crate::public) async fn await_catalogues(&self) -> Result<(), Fault> {
+        self.await_backup_loop(is_reading_store).await
+    }
+
+    /// Gives the leader some time to start the built-in store, so that a backup may follow the first volume's deploy.
+    pub(in crate::public) async fn await_built_in_store(&self) -> Result<(), Fault> {
+        if self.is_dry_run || !self.host.has_built_in_store() {
+            return Ok(());
+        }
+        self.await_backup_loop(ClusterState::needs_built_in_store).await
+    }
+
+    async fn await_backup_loop(&self, has_work: fn(&ClusterState) -> bool) -> Result<(), Fault> {
         let mut watch = self.store.watch();
-        let mut is_reading = is_reading_store(&self.view(false).await?.state);
+        let mut is_pending = has_work(&self.view(false).await?.state);
         let wait = async {
-            while is_reading {
-                is_reading = watch.changed().await.is_some() && is_reading_store(&self.store.view().state);
+            while is_pending {
+                is_pending = watch.changed().await.is_some() && has_work(&self.store.view().state);
             }
         };
         let _ = tokio::time::timeout(CATALOGUE_WAIT, wait).await;

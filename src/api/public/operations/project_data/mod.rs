@@ -46,6 +46,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
     async fn create(&self, request: Request<v1::BackUpProjectRequest>) -> Reply<v1::Operation> {
         let request = request.into_inner();
         let project = project_key(&request.tenant, &request.project)?;
+        self.await_built_in_store().await?;
         let state = self.view(false).await?.state;
         let content = Content::capture(self, &state, &project)?;
         let plan = plan_backup(&state, &project, &content, &request, self.store.now().unix_ms)?;
