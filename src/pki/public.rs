@@ -5,15 +5,19 @@ use super::keyring::armour;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::ingress::certificates::Certificate;
 use nodectl_model::time::Timestamp;
+use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::SigningKey;
 use std::net::IpAddr;
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+use x509_parser::prelude::{FromDer, GeneralName, SubjectPublicKeyInfo, X509Certificate};
+use x509_parser::public_key::PublicKey;
 use zeroize::Zeroizing;
 
 /// A CA's clock may be slightly ahead of ours.
 const CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
+const RSA_BITS_MAX: usize = 4096;
 
 /// Validates a PEM chain, in any order, and its PEM key. Either text may contain other sections too.
 /// Returns the record to store, leaf first, and the key alone.
@@ -23,7 +27,8 @@ const CLOCK_SKEW_MS: u64 = 5 * 60 * 1000;
 pub fn validate(chain: &[u8], key: &[u8], now: Timestamp) -> Result<(Certificate, SecretValue), Error> {
     let encoded = read_certificates(chain)?;
     let key = read_key(key)?;
-    let signer = any_supported_type(&key).map_err(|_| {
+    let signer = any_supported_type(&key).ok().filter(|signer| is_widely_supported(&**signer));
+    let signer = signer.ok_or_else(|| {
         Error::refused(
             "unsupported private key: use RSA of 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519",
         )
@@ -71,6 +76,19 @@ pub fn validate(chain: &[u8], key: &[u8], now: Timestamp) -> Result<(Certificate
 /// Returns only the certificates of a PEM text, so that a key in the same file is never stored with them.
 pub fn certificates_only(pem: &[u8]) -> Result<String, Error> {
     read_certificates(pem)?.iter().map(|der| parse(der).map(|_| armour("CERTIFICATE", der))).collect()
+}
+
+/// aws-lc also signs with P-521, ML-DSA and larger RSA keys. Chrome refuses the first two, and a node of version
+/// 0.8 can load none of them.
+fn is_widely_supported(signer: &dyn SigningKey) -> bool {
+    use SignatureScheme::{ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384, ED25519};
+
+    let Some(der) = signer.public_key() else { return false };
+    let Ok((_, public_key)) = SubjectPublicKeyInfo::from_der(&der) else { return false };
+    match public_key.parsed() {
+        Ok(PublicKey::RSA(key)) => key.key_size() <= RSA_BITS_MAX,
+        _ => signer.choose_scheme(&[ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384, ED25519]).is_some(),
+    }
 }
 
 fn read_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
@@ -189,6 +207,32 @@ mod tests {
             assert_eq!(certificate.hosts, ["*.example.com"]);
             assert_eq!(certificate.chain_pem, format!("{leaf}{root}"));
             assert_eq!(stored_key.expose(), key.as_bytes());
+        }
+    }
+
+    #[test]
+    fn only_keys_that_browsers_and_older_nodes_support_are_accepted() {
+        for (algorithm, is_accepted) in [
+            (&rcgen::PKCS_RSA_SHA256, true),
+            (&rcgen::PKCS_ECDSA_P256_SHA256, true),
+            (&rcgen::PKCS_ECDSA_P384_SHA384, true),
+            (&rcgen::PKCS_ED25519, true),
+            (&rcgen::PKCS_ECDSA_P521_SHA512, false),
+            (&rcgen::PKCS_ML_DSA_44, false),
+        ] {
+            let key = rcgen::KeyPair::generate_for(algorithm).unwrap();
+            let params = rcgen::CertificateParams::new(["example.com".to_owned()]).unwrap();
+            let chain = params.self_signed(&key).unwrap().pem();
+
+            match validate(chain.as_bytes(), key.serialize_pem().as_bytes(), NOW) {
+                Ok(_) => assert!(is_accepted, "{algorithm:?}"),
+                Err(error) => {
+                    assert!(
+                        !is_accepted && error.to_string().contains("unsupported"),
+                        "{algorithm:?}: {error}"
+                    );
+                }
+            }
         }
     }
 
