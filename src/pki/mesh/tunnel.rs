@@ -5,7 +5,6 @@
 
 use super::accept::Servers;
 use super::dial::first_of;
-use std::io::Cursor;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -35,8 +34,11 @@ pub(super) async fn wants_a_server(stream: &TcpStream) -> std::io::Result<bool> 
 
         if read > before {
             let mut acceptor = rustls::server::Acceptor::default();
-            let mut hello = Cursor::new(&bytes[..read]);
-            acceptor.read_tls(&mut hello)?;
+            let mut hello = &bytes[..read];
+            // Each call takes at most 4 KiB, which post-quantum key shares can exceed.
+            while !hello.is_empty() {
+                acceptor.read_tls(&mut hello)?;
+            }
 
             match acceptor.accept() {
                 Ok(Some(accepted)) => return Ok(accepted.client_hello().server_name() != Some(THIS_NODE)),
@@ -98,6 +100,32 @@ mod tests {
     use std::sync::Arc;
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn server_name_is_read_from_a_hello_of_several_packets() {
+        for (name, is_relayed) in [(THIS_NODE, false), (ANY_SERVER, true)] {
+            let mut config = crate::joining_config([0; 32]).unwrap().0;
+            config.alpn_protocols = vec![vec![b'x'; 200]; 20];
+            let mut client =
+                rustls::ClientConnection::new(Arc::new(config), name.try_into().unwrap()).unwrap();
+            let mut hello = Vec::new();
+            client.write_tls(&mut hello).unwrap();
+            assert!(hello.len() > 5000);
+
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let mut caller = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let (stream, _) = listener.accept().await.unwrap();
+            let send = async {
+                for packet in hello.chunks(1200) {
+                    caller.write_all(packet).await.unwrap();
+                    tokio::task::yield_now().await;
+                }
+            };
+            let peek = tokio::time::timeout(Duration::from_secs(30), wants_a_server(&stream));
+            let ((), wanted) = tokio::join!(send, peek);
+            assert_eq!(wanted.unwrap().unwrap(), is_relayed);
+        }
+    }
 
     /// As just after a partition heals: a brief outage does not drop the caller.
     #[tokio::test]
