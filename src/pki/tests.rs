@@ -67,6 +67,23 @@ async fn mtls_handshake_identifies_cluster_members() {
 }
 
 #[tokio::test]
+async fn members_and_joining_nodes_use_post_quantum_key_exchange() {
+    let authority = authority();
+    let node = member(&authority, Role::Server, 1);
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(server_config(&node, false, false).unwrap()));
+    let (joining, _) = joining_config(token::pin_of(authority.certificate()).unwrap()).unwrap();
+
+    for client in [client_config(&node, any(&[Role::Server])).unwrap(), joining] {
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
+        let dial = connector.connect("nodectl.invalid".try_into().unwrap(), near);
+        let (stream, _accepted) = tokio::try_join!(dial, acceptor.accept(far)).unwrap();
+        let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+        assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
+    }
+}
+
+#[tokio::test]
 async fn untrusted_certificates_are_rejected_by_client_and_server() {
     let (ours, theirs) = (authority(), authority());
     let good = member(&ours, Role::Server, 1);

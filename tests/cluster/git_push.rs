@@ -68,6 +68,23 @@ fn wait_for_port(address: &str) {
     wait_for("the SSH port", SOON, || TcpStream::connect(address).map_err(|error| error.to_string()));
 }
 
+/// Returns the key exchange methods of the server's KEXINIT (RFC 4253 §7.1), in its order of preference.
+fn key_exchange_methods(address: &str) -> String {
+    use std::io::{BufRead, BufReader, Read, Write};
+
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.write_all(b"SSH-2.0-test\r\n").unwrap();
+    let mut reply = BufReader::new(stream);
+    reply.read_line(&mut String::new()).unwrap();
+
+    // The packet's length, its padding, its type, a cookie and the length of the list.
+    let mut start = [0; 26];
+    reply.read_exact(&mut start).unwrap();
+    let mut methods = vec![0; u32::from_be_bytes(*start.last_chunk().unwrap()) as usize];
+    reply.read_exact(&mut methods).unwrap();
+    String::from_utf8(methods).unwrap()
+}
+
 #[test]
 fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
     if !has_tools(&["git", "ssh"]) {
@@ -80,6 +97,8 @@ fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
         ada.fails("nodectl git key add ~/key", "private key");
         ada.sh("nodectl git key add ~/key.pub; nodectl git remote").unwrap();
         wait_for_port("127.0.0.1:7422");
+        let methods = key_exchange_methods("127.0.0.1:7422");
+        assert!(methods.starts_with("mlkem768x25519-sha256,curve25519-sha256,"), "{methods}");
         for _ in 0..2 {
             let output = ada.sh("git push nodectl main").unwrap();
             assert!(output.contains("shop.localhost"), "{output}");

@@ -40,3 +40,33 @@ pub fn server_config(
 
     Ok(config)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_base::clock;
+    use nodectl_base::outbound::tls::client_config;
+    use nodectl_model::edge::EdgeConfig;
+    use nodectl_model::ingress::certificate_set::{CertificateChanges, ServedCertificate};
+    use nodectl_pki::LocalCa;
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    #[tokio::test]
+    async fn https_and_outgoing_requests_use_post_quantum_key_exchange() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = LocalCa::open(dir.path(), clock::now()).unwrap();
+        let certificate = ca.issue(vec!["a.test".into()], clock::now()).unwrap();
+        let added = vec![(1, Arc::new(ServedCertificate { certificate, app: None }))];
+        let changes = CertificateChanges { added, removed: vec![] };
+        let resolver = CertificateResolver::default().updated(&EdgeConfig::default(), changes, false);
+        let acceptor = TlsAcceptor::from(Arc::new(server_config(Arc::new(resolver), None).unwrap()));
+
+        let root = std::fs::read_to_string(LocalCa::certificate_path(dir.path())).unwrap();
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let dial =
+            TlsConnector::from(Arc::new(client_config(&root))).connect("a.test".try_into().unwrap(), near);
+        let (stream, _accepted) = tokio::try_join!(dial, acceptor.accept(far)).unwrap();
+        let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+        assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
+    }
+}
