@@ -6,6 +6,7 @@ use crate::output::units::{self, parse_duration};
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::{Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
+use nodectl_model::time_zones;
 use regex::Regex;
 use std::io::{self, IsTerminal};
 
@@ -187,7 +188,7 @@ impl Purpose {
         let zone = match (offset, zone) {
             (Some(offset), _) => read_offset(offset)?,
             (None, Some("z")) => TimeZone::UTC,
-            (None, Some(name)) => TimeZone::get(name).ok()?,
+            (None, Some(name)) => time_zones::database().get(name).ok()?,
             (None, None) if is_date_alone && self.is_search() && !caller.is_at_terminal => TimeZone::UTC,
             (None, None) => self.zone(caller),
         };
@@ -275,7 +276,7 @@ fn read_offset(text: &str) -> Option<TimeZone> {
 fn local_zone() -> TimeZone {
     let named = std::env::var("TZ").ok().and_then(|name| {
         let name = name.trim_start_matches(':');
-        TimeZone::get(name).or_else(|_| TimeZone::posix(name)).ok()
+        time_zones::database().get(name).or_else(|_| TimeZone::posix(name)).ok()
     });
     let system = || TimeZone::tzif("local", &std::fs::read("/etc/localtime").ok()?).ok();
     named.or_else(system).unwrap_or(TimeZone::UTC)
@@ -286,7 +287,7 @@ mod tests {
     use super::*;
 
     fn berlin() -> TimeZone {
-        TimeZone::get("Europe/Berlin").unwrap()
+        time_zones::database().get("Europe/Berlin").unwrap()
     }
 
     fn purposes() -> [Purpose; 6] {
@@ -300,7 +301,7 @@ mod tests {
 
     fn caller(zone: &str, is_at_terminal: bool) -> Caller {
         Caller {
-            zone: TimeZone::get(zone).unwrap(),
+            zone: time_zones::database().get(zone).unwrap(),
             is_at_terminal,
             now: "2026-11-21T13:00:00Z".parse().unwrap(),
         }

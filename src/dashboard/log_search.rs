@@ -5,6 +5,7 @@ use super::logs;
 use super::pages::Context;
 use super::widgets::{quote, rfc_3339};
 use futures_util::StreamExt;
+use nodectl_model::time_zones;
 use nodectl_proto::{rpc, v1};
 use serde_json::{Value, json};
 use tonic::Status;
@@ -74,10 +75,10 @@ pub(super) fn time_ms(text: &str, zone: &str) -> Result<Option<u64>, Status> {
     }
 
     let zone = if zone.is_empty() { "UTC" } else { zone };
-    let time = text.parse::<jiff::civil::DateTime>().and_then(|time| time.in_tz(zone));
+    let time = time_zones::database().get(zone).and_then(|zone| zone.to_timestamp(text.parse()?));
     let time =
         time.map_err(|_| Status::invalid_argument(format!("{text:?} is not a time in the zone {zone}")))?;
-    Ok(Some(u64::try_from(time.timestamp().as_millisecond()).unwrap_or(0)))
+    Ok(Some(u64::try_from(time.as_millisecond()).unwrap_or(0)))
 }
 
 fn describe(missing: &v1::MissingLogs) -> String {
@@ -117,6 +118,7 @@ mod tests {
         let read = |text, zone| time_ms(text, zone).ok().flatten().map(rfc_3339);
         assert_eq!(read("2026-07-01T12:30", "Europe/Berlin").as_deref(), Some("2026-07-01T10:30:00Z"));
         assert_eq!(read("2026-07-01T12:30", "").as_deref(), Some("2026-07-01T12:30:00Z"));
+        assert_eq!(read("2026-07-01T12:30", "Asia/Calcutta").as_deref(), Some("2026-07-01T07:00:00Z"));
         assert!(time_ms("noon", "").is_err());
     }
 }

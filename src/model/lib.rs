@@ -37,6 +37,7 @@ pub mod syntax;
 pub mod task; // one-off commands and builds
 pub mod tenant;
 pub mod time;
+pub mod time_zones;
 
 pub use apply::configs::SETS_MAX;
 pub use apply::configs::{Configured, Missing};

@@ -207,7 +207,7 @@ pub(crate) async fn run_once(app: &str, job: &str, client: &Client) -> anyhow::R
 async fn read_period(target: &Target, from: &str, to: &str) -> anyhow::Result<(String, String)> {
     let jobs = list(target.channel.clone(), Some(target.app.clone())).await?;
     let job = jobs.iter().find(|job| job.name == target.job);
-    let Some(zone) = job.and_then(|job| jiff::tz::TimeZone::get(&job.timezone).ok()) else {
+    let Some(zone) = job.and_then(|job| nodectl_model::time_zones::database().get(&job.timezone).ok()) else {
         // The server explains what is wrong with the job.
         return Ok((from.into(), to.into()));
     };

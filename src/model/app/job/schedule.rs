@@ -6,9 +6,10 @@
 use super::JobSpec;
 use crate::syntax::quantity::{Span, parse_duration};
 use crate::syntax::suggest::nearest;
+use crate::time_zones;
 use croner::parser::{CronParser, FixedTimeRule};
 use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
-use jiff::tz::{AmbiguousOffset, TimeZone, TimeZoneDatabase};
+use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp, ZonedDateTime, civil};
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -43,7 +44,7 @@ enum Rule {
 impl Schedule {
     /// `None` if the job has no schedule, or one that this version cannot read.
     pub fn of(job: &JobSpec) -> Option<Self> {
-        Self::new(job.schedule.as_ref()?, zones().get(&job.timezone).ok()?).ok()
+        Self::new(job.schedule.as_ref()?, time_zones::database().get(&job.timezone).ok()?).ok()
     }
 
     /// # Errors
@@ -134,8 +135,8 @@ impl Schedule {
 /// # Errors
 /// A phrase that follows the key's name.
 pub(crate) fn find_zone(name: &str) -> Result<TimeZone, String> {
-    zones().get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
-        let names: Vec<String> = zones().available().map(|name| name.to_string()).collect();
+    time_zones::database().get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
+        let names: Vec<String> = time_zones::database().available().map(|name| name.to_string()).collect();
         let city = format!("/{}", name.to_ascii_lowercase().replace(' ', "_"));
         let by_city = names.iter().find(|known| known.to_ascii_lowercase().ends_with(&city));
         match by_city.map(String::as_str).or_else(|| nearest(name, names.iter().map(String::as_str))) {
@@ -151,7 +152,7 @@ pub(crate) fn find_zone(name: &str) -> Result<TimeZone, String> {
 pub fn format_time(ms: u64, zone: &str) -> String {
     let second = i64::try_from(ms / 1000).unwrap_or(i64::MAX);
     let time = Timestamp::from_second(second).unwrap_or(Timestamp::MAX);
-    match zones().get(zone).map(|zone| zone.to_offset(time)) {
+    match time_zones::database().get(zone).map(|zone| zone.to_offset(time)) {
         Ok(offset) if offset.seconds() != 0 => time.display_with_offset(offset).to_string(),
         _ => time.to_string(),
     }
@@ -313,11 +314,6 @@ impl CronDateTime for LocalTime {
     fn cmp_instant(&self, other: &Self) -> Ordering {
         self.0.timestamp().cmp(&other.0.timestamp())
     }
-}
-
-/// The time zones in the binary. jiff prefers the host's files, which may differ between servers.
-fn zones() -> TimeZoneDatabase {
-    TimeZoneDatabase::bundled()
 }
 
 #[cfg(test)]
