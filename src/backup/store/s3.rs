@@ -23,8 +23,10 @@ use std::time::Duration;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Uploads slower than this time out.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 20_000;
-/// The codes below status 500 of a request that stalled, was garbled on its way, or met another.
-const PASSING_FAILURES: [&str; 4] = ["RequestTimeout", "IncompleteBody", "BadDigest", "OperationAborted"];
+/// The codes below status 500 of a request that stalled, was garbled on its way, or met another. The
+/// third is Cloudflare R2's.
+const PASSING_FAILURES: [&str; 5] =
+    ["RequestTimeout", "IncompleteBody", "ClientDisconnect", "BadDigest", "OperationAborted"];
 
 #[derive(Clone, Default)]
 pub struct S3Settings {
@@ -437,7 +439,9 @@ mod tests {
         assert!(matches!(failure(403, "InvalidObjectState"), Some(Error::Unavailable { .. })));
         assert!(matches!(failure(409, "ObjectLockedByBucketPolicy"), Some(Error::Protected { .. })));
         assert!(matches!(failure(501, "NotImplemented"), Some(Error::Failed(_))));
-        for (status, code) in [(503, "SlowDown"), (429, "TooManyRequests"), (400, "RequestTimeout")] {
+        for (status, code) in
+            [(503, "SlowDown"), (429, "TooManyRequests"), (400, "RequestTimeout"), (400, "ClientDisconnect")]
+        {
             assert!(matches!(failure(status, code), Some(Error::Unreachable { .. })), "{code}");
         }
 
