@@ -9,6 +9,7 @@ pub mod durable;
 pub mod errors;
 pub mod fair_queue;
 pub mod files;
+pub mod http2;
 pub mod outbound;
 pub mod process;
 pub mod query_values;

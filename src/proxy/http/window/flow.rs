@@ -1,11 +1,12 @@
 //! The flow control of one connection, without I/O: bytes in, and bytes for hyper and for the peer out.
 
-use super::frame::{
-    self, ACK, DATA, GOAWAY, HEADERS, Head, PING, RST_STREAM, SETTINGS, Scanner, WINDOW_UPDATE,
-};
 use super::stream::Stream;
 use crate::http::budget::{Budget, Reservation};
 use bytes::Bytes;
+use nodectl_base::http2::Role;
+use nodectl_base::http2::frame::{
+    self, ACK, DATA, GOAWAY, HEADERS, Head, PING, RST_STREAM, SETTINGS, Scanner, WINDOW_UPDATE,
+};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::time::{Duration, Instant};
@@ -22,12 +23,6 @@ const HEADER_BLOCK_BYTES_MAX: usize = 640 << 10;
 const STREAMS_MAX: usize = 4096;
 /// The memory that queues may take beyond their reservation, for trailers and the overhead of frames.
 const SLACK_BYTES: usize = 512 << 10;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    Client,
-    Server,
-}
 
 /// The time that the peer took to acknowledge hyper's SETTINGS.
 #[derive(Clone, Copy, Debug)]

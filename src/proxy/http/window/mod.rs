@@ -11,7 +11,6 @@
 //! `flow.rs` makes the decisions, and this file does the I/O.
 
 mod flow;
-mod frame;
 #[cfg(test)]
 mod properties;
 mod stream;
@@ -20,7 +19,8 @@ mod tests;
 
 use super::budget::Budget;
 use bytes::Buf;
-use flow::{Flow, Role};
+use flow::Flow;
+use nodectl_base::http2::Role;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

@@ -2,12 +2,13 @@
 //! without the code under test. `NODECTL_WINDOW_SEEDS` sets the number of seeds.
 
 use super::STREAM_WINDOW;
-use super::flow::{Flow, Role};
-use super::frame::{
+use super::flow::Flow;
+use crate::http::budget::{Budget, Reservation};
+use nodectl_base::http2::Role;
+use nodectl_base::http2::frame::{
     ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE,
     encode,
 };
-use crate::http::budget::{Budget, Reservation};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;

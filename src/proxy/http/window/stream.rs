@@ -1,7 +1,7 @@
 //! The receive window of one stream, and the frames that wait for hyper to have room.
 
 use super::STREAM_WINDOW;
-use super::frame::{self, Head};
+use nodectl_base::http2::frame::{self, Head};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,9 @@
 //! Scripts of frames for one connection. `tests/proxy/remote/windows.rs` has real peers.
 
-use super::flow::{Flow, Role};
-use super::frame::*;
+use super::flow::Flow;
 use crate::http::budget::{Budget, Reservation};
+use nodectl_base::http2::Role;
+use nodectl_base::http2::frame::*;
 use std::time::{Duration, Instant};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -16,7 +16,7 @@ pub const END_STREAM: u8 = 1;
 pub const END_HEADERS: u8 = 4;
 
 pub const HEADER_BYTES: usize = 9;
-/// The protocol's default, which the proxy does not raise.
+/// The protocol's default, which nodectl does not raise.
 pub const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 const PREFACE_BYTES: u8 = 24;
 /// The header, and the whole payload of a PING or WINDOW_UPDATE.
