@@ -318,8 +318,8 @@ async fn serve_at(
         .accept_http1(true)
         .max_concurrent_streams(STREAMS_MAX)
         .http2_max_pending_accept_reset_streams(Some(64))
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(2 * WINDOW_BYTES);
+        .initial_stream_window_size(nodectl_base::http2::stream_window(WINDOW_BYTES))
+        .initial_connection_window_size(nodectl_base::http2::connection_window(2 * WINDOW_BYTES));
 
     let (origin, connections) = match api_listener {
         ApiListener::Unix(listener) => (Some(listen::Origin::LOCAL), listen::connections(listener)),

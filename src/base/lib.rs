@@ -1,5 +1,5 @@
 //! Small facilities that several crates share: the clock, background tasks, the fair queue, byte streams,
-//! outgoing connections, logging and metrics.
+//! HTTP/2 framing, outgoing connections, logging and metrics.
 
 pub mod background;
 pub mod boot;

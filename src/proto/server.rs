@@ -3,14 +3,17 @@
 //! tonic instantiates hyper and h2 for each pair of connection and service types, at the optimisation level of
 //! the calling crate. [`serve`] takes both boxed, so that code exists once, and is optimised for speed.
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, TryStreamExt};
 use http::{Extensions, Request, Response};
+use nodectl_base::http2::JoinedFrames;
 use std::convert::Infallible;
-use std::io;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::transport::server::Connected;
@@ -37,6 +40,7 @@ pub fn serve(
         }
         request
     });
+    let connections = connections.map_ok(|connection| Served(JoinedFrames::server(connection)));
     settings.serve_with_incoming_shutdown(service, connections, shutdown).boxed()
 }
 
@@ -61,11 +65,50 @@ impl<T: AsyncRead + AsyncWrite + Connected + Send + Unpin> Connection for T {
     }
 }
 
-impl Connected for Box<dyn Connection> {
+/// A connection as tonic gets it.
+struct Served(JoinedFrames<Box<dyn Connection>>);
+
+impl Connected for Served {
     type ConnectInfo = InsertConnectInfo;
 
     fn connect_info(&self) -> InsertConnectInfo {
-        (**self).erased_connect_info()
+        self.0.get_ref().erased_connect_info()
+    }
+}
+
+impl AsyncRead for Served {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Served {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }
 

@@ -40,6 +40,7 @@ mod sign_in;
 mod single;
 #[path = "../support/skipped.rs"]
 mod skipped;
+mod small_messages;
 mod stage;
 mod storage;
 mod templates;

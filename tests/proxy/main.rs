@@ -27,6 +27,7 @@ mod serving;
 mod shares;
 #[path = "../support/skipped.rs"]
 mod skipped;
+mod small_messages;
 mod streams;
 mod support;
 mod upstream;

@@ -11,7 +11,8 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use nodectl_base::background;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::ids::InstanceId;
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_pki::mesh::Dialer;
 use nodectl_proto::backup::pipe::{self, Chunks};
 use nodectl_proto::{EXIT_STATUS_KEY, v1};
 use std::time::Duration;
@@ -24,6 +25,8 @@ use v1::node_disks_client::NodeDisksClient;
 /// The instances of another node.
 #[derive(Clone)]
 pub struct Remote {
+    dialer: Dialer,
+    node: NodeId,
     client: MachineClient<Channel>,
     disks: NodeDisksClient<Channel>,
     /// The node's display name.
@@ -38,11 +41,15 @@ const CALLERS_DEADLINE: Duration = Duration::MAX;
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Remote {
-    pub fn new(channel: Channel, name: String) -> Self {
-        let client = MachineClient::new(channel.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Self { client, disks: NodeDisksClient::new(channel), name }
+    pub fn new(dialer: Dialer, node: NodeId, name: String) -> Self {
+        let channel = dialer.channel(node);
+        Self {
+            dialer,
+            node,
+            client: machine_client(channel.clone()),
+            disks: NodeDisksClient::new(channel),
+            name,
+        }
     }
 
     async fn within<T>(
@@ -75,6 +82,12 @@ impl Remote {
             _ => HostError::Unable(format!("node {} can't be reached", self.name)),
         }
     }
+}
+
+fn machine_client(channel: Channel) -> MachineClient<Channel> {
+    MachineClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 macro_rules! send {
@@ -137,7 +150,7 @@ impl NodeCalls for Remote {
     }
 
     async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
-        let mut client = self.client.clone();
+        let mut client = machine_client(self.dialer.log_channel(self.node));
         let request = v1::LogRequest {
             instance: instance.0,
             tail: query.tail,
@@ -179,7 +192,8 @@ impl NodeCalls for Remote {
         let (input_sender, said) = mpsc::channel(16);
         let _ = input_sender.send(message(Input::Start(start))).await;
 
-        let mut client = self.client.clone();
+        // A command that does not read its input would use up the window of a shared connection.
+        let mut client = machine_client(self.dialer.fresh(self.node));
         let stream = tokio_stream::wrappers::ReceiverStream::new(said);
         let mut outputs = self.within(ANSWER_WITHIN, client.exec(stream)).await?;
 

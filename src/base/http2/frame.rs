@@ -14,6 +14,7 @@ const PREFACE: u8 = 0xff;
 pub const ACK: u8 = 1;
 pub const END_STREAM: u8 = 1;
 pub const END_HEADERS: u8 = 4;
+pub const PADDED: u8 = 8;
 
 pub const HEADER_BYTES: usize = 9;
 /// The protocol's default, which nodectl does not raise.
@@ -103,7 +104,7 @@ pub fn try_merge(frame: &mut Vec<u8>, next: &[u8]) -> bool {
 
 /// The position in one direction of a connection. HEADERS and its CONTINUATION frames count as one frame,
 /// because nothing may come between them.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Scanner {
     head: Head,
     /// The bytes of the current frame so far.

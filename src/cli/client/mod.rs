@@ -15,7 +15,6 @@ use super::failure::{Failure, from_status};
 use address::Address;
 pub use channel::Channel;
 use futures_util::future::BoxFuture;
-use hyper_util::rt::TokioIo;
 use login::{Contexts, Login};
 use nodectl_base::errors::root_cause;
 use nodectl_pki::{Credentials, mesh};
@@ -41,7 +40,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::UnixStream;
-use tonic::transport::{self, Endpoint};
+use tonic::transport;
 
 /// Timeout for requests that only read or change the state. Long enough to cover an election.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -239,12 +238,11 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
                 Some(stream) => stream,
                 None => connect(&socket).await?,
             };
-            Ok::<_, io::Error>(TokioIo::new(stream))
+            Ok::<_, io::Error>(mesh::transport(stream))
         }
     });
 
-    // The host name is never resolved, but HTTP/2 requires one.
-    let endpoint = Endpoint::from_static("http://nodectl.internal")
+    let endpoint = mesh::client_endpoint()
         .http2_keep_alive_interval(Duration::from_secs(20))
         .keep_alive_timeout(Duration::from_secs(20));
     endpoint.connect_with_connector(connector).await.map_err(|error| {

@@ -1,12 +1,12 @@
 //! Queries development nodes over their sockets for readiness, the leader and join tokens.
 
-use hyper_util::rt::TokioIo;
+use nodectl_pki::mesh;
 use nodectl_proto::v1;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::UnixStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 /// Request timeout. A slower node is retried or skipped.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -17,9 +17,9 @@ async fn channel(socket: &Path) -> anyhow::Result<Channel> {
     let socket = socket.to_owned();
     let connector = tower::service_fn(move |_| {
         let socket = socket.clone();
-        async move { Ok::<_, std::io::Error>(TokioIo::new(connect(&socket).await?)) }
+        async move { Ok::<_, std::io::Error>(mesh::transport(connect(&socket).await?)) }
     });
-    Ok(Endpoint::from_static("http://nodectl.internal").connect_with_connector(connector).await?)
+    Ok(mesh::client_endpoint().connect_with_connector(connector).await?)
 }
 
 /// Connects through the directory's descriptor: a socket path is limited to 107 bytes, and a data directory's

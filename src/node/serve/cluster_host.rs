@@ -40,7 +40,7 @@ impl Host for ClusterHost {
         let Some(id) = id.filter(|id| *id != self.node) else { return NodeHandle::Local(&*self.here) };
         let state = self.raft.view().state;
         let name = state.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.name.to_string());
-        NodeHandle::Remote(Box::new(Remote::new(self.dialer.channel(id), name)))
+        NodeHandle::Remote(Box::new(Remote::new(self.dialer.clone(), id, name)))
     }
 
     fn node_of(&self, instance: InstanceId) -> Option<NodeId> {

@@ -5,6 +5,7 @@ use crate::{Error, Expect, Pinned, Role, Rotating, client_config, joining_config
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper_util::rt::TokioIo;
 use nodectl_base::errors::root_cause;
+use nodectl_base::http2::{JoinedFrames, connection_window, stream_window};
 use nodectl_model::ids::NodeId;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -49,6 +50,14 @@ impl Timing {
 const STAGGER: Duration = Duration::from_millis(150);
 /// One message's frames in flight on a path of 100 ms at 1 Gbit/s.
 const WINDOW_BYTES: u32 = 8 << 20;
+/// The window of a stream that a node relays to a user, who may pause at any time.
+const LOG_WINDOW_BYTES: u32 = 1 << 20;
+/// The unread streams that a connection for logs covers: as many as a node accepts on one.
+const LOG_STREAMS_MAX: u32 = 1000;
+/// hyper's default.
+const CLIENT_WINDOW_BYTES: u32 = 2 << 20;
+/// `nodectl dashboard` has a stream for each open tab.
+const CLIENT_UNREAD_STREAMS: u32 = 32;
 
 /// Connections to the other members, made when they are first needed. Cheap to clone.
 #[derive(Clone)]
@@ -58,7 +67,14 @@ struct Inner {
     credentials: Rotating,
     timing: Timing,
     known: Mutex<BTreeMap<NodeId, Vec<String>>>,
-    channels: Mutex<BTreeMap<NodeId, Channel>>,
+    channels: Mutex<BTreeMap<NodeId, Channels>>,
+}
+
+/// The shared connections to one member.
+#[derive(Default)]
+struct Channels {
+    calls: Option<Channel>,
+    logs: Option<Channel>,
 }
 
 impl Dialer {
@@ -95,24 +111,35 @@ impl Dialer {
     /// Returns the shared channel to `node`. It connects on first use and reconnects after a failure.
     pub fn channel(&self, node: NodeId) -> Channel {
         let mut channels = self.0.channels.lock().expect("no panic while it is locked");
-        channels.entry(node).or_insert_with(|| self.fresh(node)).clone()
+        channels.entry(node).or_default().calls.get_or_insert_with(|| self.fresh(node)).clone()
+    }
+
+    /// Returns the shared channel for reading `node`'s logs. A user who pauses stops neither another's log nor the
+    /// cluster's own calls.
+    pub fn log_channel(&self, node: NodeId) -> Channel {
+        let mut channels = self.0.channels.lock().expect("no panic while it is locked");
+        let logs = &mut channels.entry(node).or_default().logs;
+        logs.get_or_insert_with(|| self.with_windows(node, LOG_WINDOW_BYTES, LOG_STREAMS_MAX)).clone()
     }
 
     /// A connection to `node` that is not shared.
     pub fn fresh(&self, node: NodeId) -> Channel {
+        self.with_windows(node, WINDOW_BYTES, 2)
+    }
+
+    /// A new channel, which stops when `unread_streams` have each received `window_bytes`.
+    fn with_windows(&self, node: NodeId, window_bytes: u32, unread_streams: u32) -> Channel {
         let dialer = self.clone();
         let Timing { connect, ping_every, ping_timeout } = self.0.timing;
-        Endpoint::from_static("http://nodectl.invalid")
+        endpoint(window_bytes, unread_streams)
             .connect_timeout(connect)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(ping_every)
             .keep_alive_timeout(ping_timeout)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(2 * WINDOW_BYTES)
             .connect_with_connector_lazy(service_fn(move |_| {
                 let dialer = dialer.clone();
-                async move { dialer.dial(node).await.map(TokioIo::new) }
+                async move { dialer.dial(node).await.map(transport) }
             }))
     }
 
@@ -219,15 +246,15 @@ async fn channel_over(
     config: Arc<ClientConfig>,
 ) -> Result<Channel, Error> {
     let (mut first, limit) = (Some(first), Timing::WAN.connect);
-    Endpoint::from_static("http://nodectl.invalid")
+    client_endpoint()
         .http2_keep_alive_interval(Duration::from_secs(10))
         .keep_alive_timeout(Duration::from_secs(10))
         .connect_with_connector(service_fn(move |_| {
             let (first, addresses, config) = (first.take(), addresses.clone(), config.clone());
             async move {
                 match first {
-                    Some(stream) => Ok(TokioIo::new(stream)),
-                    None => race(&addresses, config, ANY_SERVER, limit).await.map(TokioIo::new),
+                    Some(stream) => Ok(transport(stream)),
+                    None => race(&addresses, config, ANY_SERVER, limit).await.map(transport),
                 }
             }
         }))
@@ -264,8 +291,8 @@ pub async fn try_dial_pinned(
             }
         };
 
-    let mut stream = Some(TokioIo::new(stream));
-    let channel = Endpoint::from_static("http://nodectl.invalid")
+    let mut stream = Some(transport(stream));
+    let channel = client_endpoint()
         .connect_with_connector(service_fn(move |_| {
             let stream = stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected));
             async move { stream }
@@ -273,6 +300,23 @@ pub async fn try_dial_pinned(
         .await
         .map_err(|error| io::Error::other(format!("could not talk to {address}: {}", root_cause(&error))));
     Ok(channel.map(|channel| (channel, pinned)))
+}
+
+/// The settings of a connection from the CLI or a joining node. Its connector must use [`transport`].
+pub fn client_endpoint() -> Endpoint {
+    endpoint(CLIENT_WINDOW_BYTES, CLIENT_UNREAD_STREAMS)
+}
+
+/// Prepares a socket for an [`Endpoint`].
+pub fn transport<S>(socket: S) -> TokioIo<JoinedFrames<S>> {
+    TokioIo::new(JoinedFrames::client(socket))
+}
+
+fn endpoint(window_bytes: u32, unread_streams: u32) -> Endpoint {
+    // The host name is never resolved, but HTTP/2 requires one.
+    Endpoint::from_static("http://nodectl.invalid")
+        .initial_stream_window_size(stream_window(window_bytes))
+        .initial_connection_window_size(connection_window(unread_streams * window_bytes))
 }
 
 /// Returns the first connection that completes a TLS handshake.

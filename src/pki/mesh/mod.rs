@@ -22,6 +22,6 @@ pub use accept::{Accepted, Entry, Options, Servers, accept};
 pub use caller::Caller;
 pub use connection_registry::{ConnectionRegistry, Lifeline};
 pub use dial::{Dialer, Timing, channel_to_any, dial_pinned};
-pub use dial::{anonymous_channel, channel_for_login, try_dial_pinned};
+pub use dial::{anonymous_channel, channel_for_login, client_endpoint, transport, try_dial_pinned};
 pub use handshake_limiter::HandshakeLimiter;
 pub use tunnel::pass_on;

@@ -51,6 +51,7 @@ use super::http::connection::LocalExecutor;
 use hyper::client::conn::http2 as client;
 use hyper::server::conn::http2 as server;
 use hyper_util::rt::TokioTimer;
+use nodectl_base::http2::{connection_window, stream_window};
 use std::time::Duration;
 
 /// A stream's flow-control window until the owner reads from it: small enough to buffer for a retry.
@@ -80,8 +81,8 @@ fn server_builder() -> server::Builder<LocalExecutor> {
         .max_pending_accept_reset_streams(MAX_RESET_STREAMS)
         .max_local_error_reset_streams(MAX_RESET_STREAMS)
         .max_header_list_size(MAX_REQUEST_HEAD)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_stream_window_size(stream_window(STREAM_WINDOW))
+        .initial_connection_window_size(connection_window(CONNECTION_WINDOW))
         .max_send_buf_size(STREAM_WINDOW as usize)
         .keep_alive_interval(KEEP_ALIVE.0)
         .keep_alive_timeout(KEEP_ALIVE.1);
@@ -95,8 +96,8 @@ fn client_builder() -> client::Builder<LocalExecutor> {
         .timer(TokioTimer::new())
         .max_header_list_size(MAX_RESPONSE_HEAD)
         .max_concurrent_reset_streams(MAX_RESET_STREAMS)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_stream_window_size(stream_window(STREAM_WINDOW))
+        .initial_connection_window_size(connection_window(CONNECTION_WINDOW))
         .max_send_buf_size(STREAM_WINDOW as usize)
         .keep_alive_interval(KEEP_ALIVE.0)
         .keep_alive_timeout(KEEP_ALIVE.1);

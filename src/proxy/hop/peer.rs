@@ -14,6 +14,7 @@ use crate::upstream::load::RoundTrip;
 use hyper::client::conn::http2::SendRequest;
 use hyper_util::rt::TokioIo;
 use nodectl_base::clock;
+use nodectl_base::http2::JoinedFrames;
 use nodectl_model::ids::{NodeId, Zone};
 use nodectl_model::routes;
 use nodectl_model::time::Timestamp;
@@ -406,7 +407,7 @@ async fn connect(
     let (stream, met) =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(node, stream)).await.map_err(late)??;
     let (stream, first_bytes) = Heard::new(stream, open);
-    let stream = GrowingWindows::client(stream);
+    let stream = JoinedFrames::client(GrowingWindows::client(stream));
     let (sender, connection) =
         client_builder().handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     tokio::task::spawn_local(async move {

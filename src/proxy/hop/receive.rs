@@ -25,6 +25,7 @@ use http_body::Body;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use nodectl_base::http2::JoinedFrames;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future;
@@ -122,7 +123,7 @@ async fn serve(
     let _registered = Rc::clone(&sender);
     let service =
         service_fn(move |request| Box::pin(handle(Rc::clone(&worker), Rc::clone(&sender), request)));
-    let socket = TokioIo::new(GrowingWindows::server(&mut stream));
+    let socket = TokioIo::new(JoinedFrames::server(GrowingWindows::server(&mut stream)));
     let mut served = Box::pin(server_builder().serve_connection(socket, service));
     let ended = connection::drive(served.as_mut(), &signals, |served| served.graceful_shutdown()).await;
     drop(served);

@@ -14,6 +14,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::{HttpService, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use nodectl_base::http2::{JoinedFrames, connection_window, stream_window};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
@@ -33,6 +34,8 @@ pub const MAX_HEADER_FIELDS: usize = 1000;
 /// hyper's default. Up to this many are parsed on the stack.
 pub const USUAL_HEADER_FIELDS: usize = 100;
 const MAX_STREAMS: u32 = 128;
+/// With this many uploads that no app reads, a client's other uploads wait too. It limits the client's memory.
+const UNREAD_UPLOADS_MAX: u32 = 16;
 /// The longest wait for the other end to close. The same as `lingering_time` in nginx.
 pub const LINGER: Duration = Duration::from_secs(30);
 
@@ -76,9 +79,8 @@ pub async fn serve<S: Transport>(
 
     // Connection errors are the client's concern, so they are not logged.
     if is_http2 {
-        let mut connection = Box::pin(
-            http2_builder().serve_connection(TokioIo::new(GrowingWindows::server(&mut guard)), service),
-        );
+        let socket = TokioIo::new(JoinedFrames::server(GrowingWindows::server(&mut guard)));
+        let mut connection = Box::pin(http2_builder().serve_connection(socket, service));
         let ended = drive(connection.as_mut(), &signals, |connection| connection.graceful_shutdown()).await;
         drop(connection);
         if ended.is_ok() {
@@ -199,8 +201,8 @@ fn http2_builder() -> http2::Builder<LocalExecutor> {
         .max_pending_accept_reset_streams(20)
         .max_local_error_reset_streams(256)
         .max_header_list_size(MAX_HEAD_BYTES as u32)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(1024 * 1024)
+        .initial_stream_window_size(stream_window(STREAM_WINDOW))
+        .initial_connection_window_size(connection_window(UNREAD_UPLOADS_MAX * STREAM_WINDOW))
         .max_send_buf_size(256 * 1024)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));

@@ -14,6 +14,7 @@ use http::{Request, Uri, Version};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use nodectl_base::errors;
+use nodectl_base::http2::{JoinedFrames, connection_window, stream_window};
 use std::cell::{Cell, RefCell};
 use std::error::Error;
 use std::io;
@@ -75,12 +76,12 @@ impl Pool {
 
         let stream = backend.connect_port(port, timeout, true).await?;
         let (sender, driver) = Builder::new(LocalExecutor)
-            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_stream_window_size(stream_window(STREAM_WINDOW))
             // Enough for all streams, so that one slow client cannot stall the others.
-            .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW)
+            .initial_connection_window_size(connection_window(MAX_STREAMS * STREAM_WINDOW))
             .max_send_buf_size(STREAM_WINDOW as usize)
             .max_header_list_size(MAX_RESPONSE_HEAD_BYTES)
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(JoinedFrames::client(stream)))
             .await
             .map_err(io::Error::other)?;
 

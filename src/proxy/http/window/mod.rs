@@ -27,7 +27,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The initial window of a stream. hyper must be configured with exactly this.
+/// The initial window of a stream. The layers above must announce exactly this.
 pub const STREAM_WINDOW: u32 = 256 * 1024;
 
 /// The extra credit of all streams in the process. It takes memory only while a reader falls behind.

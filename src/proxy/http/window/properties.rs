@@ -6,8 +6,8 @@ use super::flow::Flow;
 use crate::http::budget::{Budget, Reservation};
 use nodectl_base::http2::Role;
 use nodectl_base::http2::frame::{
-    ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, SETTINGS, WINDOW_UPDATE,
-    encode,
+    ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PADDED, PING, RST_STREAM, SETTINGS,
+    WINDOW_UPDATE, encode,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -17,7 +17,6 @@ use std::time::{Duration, Instant};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const CONNECTION_WINDOW: i64 = 1 << 20;
-const PADDED: u8 = 8;
 const STEPS: usize = 300;
 
 struct Frame {

@@ -10,6 +10,8 @@ const WINDOW_MAX: usize = 16 << 20;
 /// A window aims at this many round trips of data, and grows by at most this factor in a step. TCP's slow start
 /// doubles its rate in each round trip, and the window has to stay ahead of that.
 const GROWTH: usize = 4;
+/// A rate needs two of hyper's updates, each of which returns about half of the initial window.
+const MEASURED_BYTES_MIN: usize = STREAM_WINDOW as usize * 3 / 4;
 /// The memory that a queued frame takes beyond its bytes.
 const FRAME_OVERHEAD_BYTES: usize = 64;
 
@@ -49,7 +51,7 @@ impl Stream {
         let since = *self.measured_since.get_or_insert(now);
         let window = STREAM_WINDOW as usize + self.extra;
         self.measured_bytes += bytes;
-        if self.measured_bytes < window / 2 {
+        if self.measured_bytes < MEASURED_BYTES_MIN.max(window / 2) {
             return 0;
         }
 
