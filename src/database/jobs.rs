@@ -15,9 +15,11 @@ use tokio::process::Command;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(15);
 
 const INIT_SCRIPTS_DIR: &str = "/docker-entrypoint-initdb.d";
-/// Runs a derived image's scripts with the functions of the image's own entrypoint, as that would.
+/// Runs a derived image's scripts with the functions of the image's own entrypoint, as that would. Under Docker,
+/// an app connects as the role that ran them, so here the app's role then gets their objects.
 const RUN_INIT_SCRIPTS: &str = "source docker-entrypoint.sh; docker_setup_env; docker_temp_server_start postgres; \
-    trap docker_temp_server_stop EXIT; docker_setup_db; docker_process_init_files /docker-entrypoint-initdb.d/*";
+    trap docker_temp_server_stop EXIT; docker_setup_db; docker_process_init_files /docker-entrypoint-initdb.d/*; \
+    docker_process_sql -c \"$HAND_OVER\"";
 
 /// Fails on a standby.
 const DESCRIBE: &str = "SELECT system_identifier, pg_walfile_name(pg_current_wal_lsn()), \
@@ -61,6 +63,7 @@ async fn initialize(layout: &Layout) -> Result<(), Error> {
         let mut scripts = Command::new("bash");
         scripts.args(["-c", RUN_INIT_SCRIPTS]).env("PGDATA", &staging);
         scripts.env("POSTGRES_USER", SUPERUSER).env("POSTGRES_DB", APP_DATABASE);
+        scripts.env("HAND_OVER", include_str!("hand_over.sql"));
         program::run(scripts).await?;
     }
     Ok(())

@@ -86,3 +86,51 @@ fn attached_app_migrates_and_dumps_import_completely_or_not_at_all() {
         assert_eq!(query(&node, HOSTED_FACTS), "t|{anon,authenticated}|Europe/Oslo");
     });
 }
+
+/// Stands in for the functions of the official image's entrypoint.
+const ENTRYPOINT: &str = r#"#!/bin/bash
+set -Eeo pipefail
+docker_setup_env() { :; }
+docker_temp_server_start() { pg_ctl -w -o '-c listen_addresses=' start; }
+docker_temp_server_stop() { pg_ctl -w -m fast stop; }
+docker_process_sql() { psql -X -v ON_ERROR_STOP=1 -U "$POSTGRES_USER" -d "$POSTGRES_DB" "$@"; }
+docker_setup_db() { POSTGRES_DB=postgres docker_process_sql -c "CREATE DATABASE $POSTGRES_DB"; }
+docker_process_init_files() { for file; do docker_process_sql -f "$file"; done; }
+[ "${BASH_SOURCE[0]}" != "$0" ] || exec "$@"
+"#;
+
+const SEED: &str = "\
+CREATE EXTENSION citext;
+CREATE SCHEMA shop;
+CREATE TYPE shop.size AS ENUM ('small');
+CREATE TABLE shop.items (id serial, number int GENERATED ALWAYS AS IDENTITY, name citext) PARTITION BY RANGE (id);
+CREATE TABLE shop.all_items PARTITION OF shop.items DEFAULT;
+CREATE VIEW names AS SELECT name FROM shop.items;
+CREATE FUNCTION shop.one() RETURNS int RETURN 1;
+INSERT INTO shop.items (name) VALUES ('seeded');
+";
+
+#[test]
+fn app_owns_what_the_scripts_of_its_image_create_except_extensions() {
+    on_own_network(|| {
+        let Some(image) = postgres_image::archive() else { return };
+        let (node, dir) = (Node::start(), tempfile::tempdir().unwrap());
+        let dockerfile = "FROM postgres:test\nCOPY --chmod=755 entrypoint /bin/docker-entrypoint.sh\n\
+            COPY --chmod=644 seed.sql /docker-entrypoint-initdb.d/\n";
+        for (name, content) in [("Dockerfile", dockerfile), ("entrypoint", ENTRYPOINT), ("seed.sql", SEED)] {
+            std::fs::write(dir.path().join(name), content).unwrap();
+        }
+        node.ok(&["image", "load", image.to_str().unwrap()]);
+        node.ok(&["image", "build", dir.path().to_str().unwrap(), "-t", "seeded:1"]);
+        node.ok(&["db", "add", "postgres", "main", "--image", "seeded:1"]);
+
+        assert_eq!(query(&node, "SELECT current_user, name FROM names"), "app|seeded");
+        assert_eq!(query(&node, "INSERT INTO shop.items DEFAULT VALUES RETURNING id, number"), "2|2");
+        query(&node, "ALTER TABLE shop.items ADD price int; ALTER TYPE shop.size ADD VALUE 'large'");
+        query(&node, "DROP FUNCTION shop.one; CREATE TABLE shop.orders ()");
+        assert_eq!(
+            query(&node, "SELECT typowner::regrole FROM pg_type WHERE typname = 'citext'"),
+            "postgres"
+        );
+    });
+}
