@@ -4,7 +4,7 @@ use super::{World, node_facts};
 use crate::public::dry_runs::METHODS;
 use bytes::Bytes;
 use nodectl_model::ClusterState;
-use nodectl_model::app::describe::describe;
+use nodectl_model::app::describe::differences;
 use nodectl_model::cluster::members::{Token, TokenKind};
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::ids::{NodeId, NodeName, TenantName};
@@ -255,8 +255,8 @@ fn facts(state: &ClusterState) -> Facts {
             add(Kind::Rollout, name.clone(), deployment.paused_at.is_some().to_string());
         }
         if let Some(release) = app.target.and_then(|number| state.release(&app.key, number)) {
-            for (key, line) in describe(&release.spec) {
-                add(Kind::Setting, format!("{name} {key}"), line.value);
+            for setting in differences(None, &release.spec) {
+                add(Kind::Setting, format!("{name} {}", setting.key), setting.after.unwrap().value);
             }
         }
     }

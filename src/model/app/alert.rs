@@ -1,7 +1,6 @@
 //! The alert settings of an app, as its manifest defines them.
 
 use crate::cluster::condition::Kind;
-use crate::syntax::quantity::Span;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -66,20 +65,6 @@ impl AlertSpec {
     /// One minute by default, which outlasts an ordinary restart or move of an instance.
     pub fn delay(&self) -> Duration {
         self.after.unwrap_or(Duration::from_secs(60))
-    }
-
-    /// Lists its manifest keys and values, for `nodectl plan`.
-    pub(super) fn describe(&self, put: &mut impl FnMut(&str, String)) {
-        let values = [
-            ("alerts.team", self.team.clone()),
-            ("alerts.runbook", self.runbook.clone()),
-            ("alerts.error_ratio", self.error_basis_points.map(percent).unwrap_or_default()),
-            ("alerts.after", self.after.map(|after| Span(after).to_string()).unwrap_or_default()),
-            ("alerts.disable", self.disabled.iter().map(String::as_str).collect::<Vec<_>>().join(", ")),
-        ];
-        for (key, value) in values.into_iter().filter(|(_, value)| !value.is_empty()) {
-            put(key, value);
-        }
     }
 }
 

@@ -61,7 +61,7 @@ impl FileMount {
     }
 }
 
-/// Shows no content, since plans end up in CI logs.
+/// Shows no content, since errors end up in CI logs.
 impl fmt::Display for FileMount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.source {

@@ -7,7 +7,6 @@ pub mod upstream;
 use super::placement::Extent;
 use super::{AppSpec, ProcessSpec};
 use crate::ids::ProcessName;
-use crate::syntax::quantity::Span;
 use std::time::Duration;
 use upstream::Upstream;
 
@@ -132,49 +131,5 @@ impl JobSpec {
 
     pub fn is_everywhere(&self) -> bool {
         self.process.placement.extent == Extent::Everywhere
-    }
-
-    /// Lists its own manifest keys and values, for `nodectl plan`.
-    pub(super) fn describe(&self, put: &mut impl FnMut(&str, String)) {
-        let time = |duration: Duration| Span(duration).to_string();
-        if let Some(schedule) = &self.schedule {
-            put("schedule", schedule.clone());
-        }
-
-        put("timezone", self.timezone.clone());
-        put("jitter", time(self.jitter));
-        put("catch_up", self.catch_up.name().into());
-        put("timeout", time(self.timeout));
-        put("retry_delay", time(self.retry_delay));
-        put("overlap", self.overlap.name().into());
-        put("history", self.history.to_string());
-        if let Some(expected) = self.expected_runtime {
-            put("expected_runtime", time(expected));
-        }
-
-        if !self.after.is_empty() {
-            put("after", self.after.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
-        }
-        if let Some(cleanup) = &self.cleanup {
-            put("cleanup.command", cleanup.command.join(" "));
-            put("cleanup.retries", cleanup.retries.to_string());
-            put("cleanup.timeout", time(self.cleanup_timeout()));
-        }
-
-        for action in &self.actions {
-            let prefix =
-                if action.name == self.name { String::new() } else { format!("action.{}.", action.name) };
-            put(&format!("{prefix}command"), action.command.join(" "));
-            if action.retries > 0 {
-                put(&format!("{prefix}retries"), action.retries.to_string());
-            }
-            if !action.requires.is_empty() {
-                let names: Vec<_> = action.requires.iter().map(ProcessName::as_str).collect();
-                put(&format!("{prefix}requires"), names.join(", "));
-            }
-            if let Some(timeout) = action.timeout {
-                put(&format!("action.{}.timeout", action.name), time(timeout));
-            }
-        }
     }
 }

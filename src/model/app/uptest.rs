@@ -10,7 +10,6 @@ use crate::cluster::settings::SettingChange;
 use crate::event::{EventKind, Notice};
 use crate::ids::{AppKey, InstanceId};
 use crate::instance::{Desired, Instance};
-use crate::syntax::quantity::Span;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -46,13 +45,6 @@ impl UptestSpec {
     /// The longest time that all tests of one instance can take.
     pub fn run_timeout(&self) -> Duration {
         self.timeout.saturating_mul(TESTS_MAX as u32).saturating_add(SETUP_TIMEOUT)
-    }
-
-    /// Lists its manifest keys and values, for `nodectl plan`.
-    pub(super) fn describe(&self, put: &mut impl FnMut(&str, String)) {
-        put("uptests", self.directory.clone());
-        put("uptests.timeout", Span(self.timeout).to_string());
-        put("uptests.interval", Span(self.interval).to_string());
     }
 }
 

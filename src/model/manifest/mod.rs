@@ -6,8 +6,9 @@ mod parser;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use export::process_of_job;
+pub(crate) use export::document::{Table, Value};
 pub use export::volumes_with;
+pub(crate) use export::{flat, process_of_job};
 pub(crate) use parser::resolve::primary_process;
 pub(crate) use parser::resolve::protocol_of;
 pub use parser::storage::image_volumes;

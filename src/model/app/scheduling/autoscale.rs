@@ -5,7 +5,6 @@ use crate::ClusterState;
 use crate::app::{App, ProcessSpec};
 use crate::ids::{ProcessKey, ProcessName};
 use crate::resources::{Bytes, Cpu};
-use crate::syntax::quantity::Span;
 use crate::time::Timestamp;
 use std::fmt;
 use std::time::Duration;
@@ -144,25 +143,6 @@ impl AutoscaleSpec {
             self.rate_milli.map(|milli| ("rate", format!("{}/s", thousandths(milli)))),
         ];
         targets.into_iter().flatten()
-    }
-
-    /// Lists its manifest keys and values, for `nodectl plan`.
-    pub(in crate::app) fn describe(&self, put: &mut impl FnMut(&str, String)) {
-        put("autoscale.min", self.min.to_string());
-        put("autoscale.max", self.max.to_string());
-        self.targets().for_each(|(key, value)| put(&format!("autoscale.{key}"), value));
-        put("autoscale.down_after", Span(self.down_after).to_string());
-        if self.min == 0 || self.idle_after != Self::default().idle_after {
-            put("autoscale.idle_after", Span(self.idle_after).to_string());
-        }
-
-        for (key, time) in
-            [("autoscale.warm_up", self.warm_up), ("autoscale.wake_timeout", self.wake_timeout)]
-        {
-            if let Some(time) = time {
-                put(key, Span(time).to_string());
-            }
-        }
     }
 }
 

@@ -5,6 +5,7 @@ use crate::app::AppSpec;
 use crate::app::edit::Edit;
 use crate::ids::AppName;
 use crate::manifest::export::document::{Table, Value};
+use crate::manifest::export::flat::element_name;
 use crate::manifest::export::write;
 
 /// The top-level tables whose entries are added and removed as a whole.
@@ -165,21 +166,4 @@ fn unkey_list(parent: &mut Table, list: &str) {
     let Some(Value::Table(keyed)) = parent.get(list) else { return };
     let items = keyed.0.iter().map(|(_, item)| item.clone()).collect();
     parent.put(list, Value::List(items));
-}
-
-/// As `describe` spells it.
-fn element_name(list: &str, element: &Value) -> String {
-    let text = |key: &str| match element.as_table()?.get(key)? {
-        Value::Text(text) => Some(text.clone()),
-        other => Some(other.to_string()),
-    };
-    let or = |key: &str, default: &str| text(key).unwrap_or_else(|| default.to_owned());
-
-    match list {
-        "route" => text("hosts").unwrap_or_else(|| or("host", "*")) + &or("path", "/"),
-        "tcp" if text("target_port").is_some() => format!("{}.{}", or("process", ""), or("port", "")),
-        "tcp" => or("process", ""),
-        "job" => or("name", ""),
-        _ => or("path", ""),
-    }
 }

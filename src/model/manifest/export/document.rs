@@ -16,6 +16,8 @@ pub enum Value {
     Literal(String),
     List(Vec<Value>),
     Table(Table),
+    /// The value of a key that a manifest leaves out. Only plans show it; see [`Table::without_defaults`].
+    Default(Box<Value>),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,12 +83,26 @@ impl Value {
         matches!(self, Self::Text(text) if text == wanted)
     }
 
-    fn is_empty(&self) -> bool {
+    /// Whether it is an empty list or table.
+    pub fn is_empty(&self) -> bool {
         match self {
-            Self::Text(_) | Self::Literal(_) => false,
+            Self::Text(_) | Self::Literal(_) | Self::Default(_) => false,
             Self::List(items) => items.is_empty(),
             Self::Table(table) => table.0.is_empty(),
         }
+    }
+
+    /// Applies [`Table::without_defaults`] to every table in it.
+    pub fn without_defaults(self) -> Self {
+        match self {
+            Self::List(items) => Self::List(items.into_iter().map(Self::without_defaults).collect()),
+            Self::Table(table) => Self::Table(table.without_defaults()),
+            other => other,
+        }
+    }
+
+    fn is_default(&self) -> bool {
+        matches!(self, Self::Default(_))
     }
 
     /// The tables of a list that can be written as `[[KEY]]`.
@@ -125,15 +141,31 @@ impl Table {
         }
     }
 
-    /// Leaves out a value that is the default.
-    pub fn put_unless<T: PartialEq + Into<Value>>(&mut self, key: &str, value: T, default: T) {
-        self.put_some(key, (value != default).then_some(value));
+    /// Records the value that applies because the manifest leaves out `key`.
+    pub fn put_default(&mut self, key: &str, value: impl Into<Value>) {
+        self.put(key, Value::Default(Box::new(value.into())));
     }
 
-    /// Leaves out an empty list or table.
+    /// Leaves a value out of the manifest if it is the default.
+    pub fn put_unless<T: PartialEq + Into<Value>>(&mut self, key: &str, value: T, default: T) {
+        if value == default { self.put_default(key, value) } else { self.put(key, value) }
+    }
+
+    /// Leaves out an empty list or table. A table that has only defaults is a default itself.
     pub fn put_filled(&mut self, key: &str, value: impl Into<Value>) {
-        let value: Value = value.into();
-        self.put_some(key, (!value.is_empty()).then_some(value));
+        match value.into() {
+            value if value.is_empty() => {}
+            Value::Table(table) if table.0.iter().all(|(_, value)| value.is_default()) => {
+                self.put_default(key, table);
+            }
+            value => self.put(key, value),
+        }
+    }
+
+    /// The table as a manifest has it.
+    pub fn without_defaults(self) -> Self {
+        let stated = self.0.into_iter().filter(|(_, value)| !value.is_default());
+        Self(stated.map(|(key, value)| (key, value.without_defaults())).collect())
     }
 
     pub fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
@@ -194,6 +226,7 @@ impl Display for Value {
         match self {
             Self::Text(text) => write_quoted(f, text),
             Self::Literal(text) => f.write_str(text),
+            Self::Default(value) => write!(f, "{value}"),
             Self::List(items) => {
                 write!(f, "[{}]", items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
             }

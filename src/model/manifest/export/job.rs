@@ -2,7 +2,7 @@
 //! the fewest keys to override is chosen.
 
 use super::document::{Table, Value};
-use super::process::inheritable;
+use super::process::{inheritable, write_inheritable, write_placement};
 use crate::app::job::{JobAction, JobSpec};
 use crate::app::{AppSpec, ProcessSpec};
 use crate::ids::ProcessName;
@@ -11,6 +11,21 @@ use crate::manifest::resolve::primary_process;
 use crate::manifest::rollout::release::of_main;
 
 pub(super) fn write(job: &JobSpec, app: &AppSpec) -> Table {
+    let mut table = own_keys(job);
+    table.0.extend(settings(job, app).0);
+    table
+}
+
+/// As [`write`], with the keys that the job inherits in place of the process that it inherits them from.
+pub(super) fn write_resolved(job: &JobSpec) -> Table {
+    let mut table = own_keys(job);
+    write_inheritable(&job.process, &mut table);
+    write_placement(&job.process.placement, &mut table);
+    table
+}
+
+/// The keys that a job cannot inherit.
+fn own_keys(job: &JobSpec) -> Table {
     let usual = JobSpec::new(job.name.clone());
     let mut table = Table::default().with("name", job.name.as_str());
     table.put_some("schedule", job.schedule.as_deref());
@@ -41,7 +56,6 @@ pub(super) fn write(job: &JobSpec, app: &AppSpec) -> Table {
     }
 
     table.put_unless("mount_volumes", !job.process.container.skips_volumes, true);
-    table.0.extend(settings(job, app).0);
     table
 }
 

@@ -1,9 +1,12 @@
 //! Writes a release's spec as a manifest: the inverse of the parser. Defaults, config values and settings that
 //! come from the image are left out, because a deploy adds them again.
 //!
+//! `flat` lists the same document key by key, with its defaults, for plans.
+//!
 //! A new manifest key needs a line here and in `tests/everything.toml`; a test fails without them.
 
 pub(super) mod document;
+pub(crate) mod flat;
 mod job;
 mod process;
 mod route;
@@ -23,9 +26,15 @@ use document::{Table, Value};
 use std::collections::BTreeMap;
 
 pub(super) fn write(app: &AppName, image: &str, spec: &AppSpec, is_static_site: bool) -> Table {
-    let spec = &without_image_settings(spec, is_static_site);
-    let network = &spec.network;
     let mut top = Table::default().with("app", app.as_str()).with("image", image);
+    top.0.extend(settings(&without_image_settings(spec, is_static_site)).0);
+    top.without_defaults()
+}
+
+/// Every key except `app` and `image`, with the defaults.
+fn settings(spec: &AppSpec) -> Table {
+    let network = &spec.network;
+    let mut top = Table::default();
     top.put_some("stored_files", spec.stored_files.as_ref().map(ToString::to_string));
     top.put_filled("config", Value::texts(spec.config_sets()));
     top.put_filled("depends_on", Value::texts(&network.depends_on));
@@ -167,8 +176,11 @@ fn release_command(spec: &AppSpec) -> Option<Value> {
 
 fn alerts(alerts: &AlertSpec) -> Table {
     let mut table = Table::default();
-    table.put_unless("team", alerts.team.as_str(), "");
-    table.put_unless("runbook", alerts.runbook.as_str(), "");
+    for (key, text) in [("team", &alerts.team), ("runbook", &alerts.runbook)] {
+        if !text.is_empty() {
+            table.put(key, text.as_str());
+        }
+    }
     table.put_some("error_ratio", alerts.error_basis_points.map(percent));
     table.put_some("after", alerts.after);
     table.put_filled("disable", Value::texts(&alerts.disabled));

@@ -35,21 +35,35 @@ pub(super) fn write(process: &ProcessSpec) -> Table {
     table.put_some("autoscale", process.autoscale.as_ref().map(autoscale));
     table.put_filled("schedule", Value::tables(process.schedule.iter().map(window)));
 
-    let mut usual = inheritable(&ProcessSpec::default());
-    if process.states_default_memory() {
-        usual.remove("memory");
-    }
-    let own = inheritable(process).0.into_iter().filter(|(key, value)| usual.get(key) != Some(value));
-    table.0.extend(own);
-
+    write_inheritable(process, &mut table);
     write_checks(process, &mut table);
     table.put_some("uptests", process.uptests.as_ref().map(uptests));
     write_placement(&process.placement, &mut table);
     table
 }
 
+/// Writes the keys of [`inheritable`], as defaults where a process has that value without them.
+pub(super) fn write_inheritable(process: &ProcessSpec, table: &mut Table) {
+    let mut usual = inheritable(&ProcessSpec::default());
+    if process.states_default_memory() {
+        usual.remove("memory");
+    }
+
+    for (key, value) in inheritable_with_defaults(process).0 {
+        if usual.get(&key) == Some(&value.clone().without_defaults()) {
+            table.put_default(&key, value);
+        } else {
+            table.put(&key, value);
+        }
+    }
+}
+
 /// The keys that a job inherits from a process, with their defaults spelled out where that is possible.
 pub(super) fn inheritable(process: &ProcessSpec) -> Table {
+    inheritable_with_defaults(process).without_defaults()
+}
+
+fn inheritable_with_defaults(process: &ProcessSpec) -> Table {
     let (mut table, container) = (Table::default(), &process.container);
     table.put_some("entrypoint", container.entrypoint.as_ref().map(Value::texts));
     table.put_some("user", container.user.as_deref());
@@ -67,7 +81,10 @@ pub(super) fn inheritable(process: &ProcessSpec) -> Table {
 
     let mut stop = Table::default();
     stop.put_some("signal", process.stop.signal.map(signal::name));
-    stop.put_some("grace", process.stated_grace());
+    match process.stated_grace() {
+        Some(grace) => stop.put("grace", grace),
+        None => stop.put_default("grace", process.stop.grace),
+    }
     if let Some(hook) = &process.stop.pre_stop {
         stop.put("pre_stop", Value::texts(&hook.command));
         stop.put_unless("pre_stop_timeout", hook.timeout, PreStop::DEFAULT_TIMEOUT);
@@ -103,7 +120,10 @@ fn write_checks(process: &ProcessSpec, table: &mut Table) {
 
     if let Some(liveness) = &process.liveness {
         let mut written = check(liveness, &Health { interval: LIVENESS_INTERVAL, ..Health::default() });
-        written.put_unless("tcp", liveness.check == Check::Tcp, false);
+        // A liveness check has no default kind.
+        if written.remove("tcp").is_some() {
+            written.put("tcp", true);
+        }
         table.put("liveness", written);
     }
 }
@@ -182,7 +202,8 @@ fn uptests(spec: &UptestSpec) -> Table {
 /// The value of `volumes` on one line, for `app set`: the process's mounts, and then `added` in the short form.
 pub fn volumes_with(process: &ProcessSpec, added: &[String]) -> String {
     let present = process.mounts.iter().map(|it| Value::from(mount(it, process)));
-    Value::List(present.chain(added.iter().map(|text| Value::from(text.as_str()))).collect()).to_string()
+    let added = added.iter().map(|text| Value::from(text.as_str()));
+    Value::List(present.chain(added).collect()).without_defaults().to_string()
 }
 
 fn mount(mount: &Mount, process: &ProcessSpec) -> Table {
@@ -260,7 +281,7 @@ fn test(test: &Test) -> Table {
     }
 }
 
-fn write_placement(placement: &Placement, table: &mut Table) {
+pub(super) fn write_placement(placement: &Placement, table: &mut Table) {
     let max_per: Table =
         placement.max_per.iter().map(|(attribute, most)| (attribute.as_str(), *most)).collect();
     table.put_filled("max_per", max_per);

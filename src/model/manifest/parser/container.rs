@@ -7,16 +7,15 @@ use super::storage::files;
 use super::storage::volumes::size_of;
 use crate::app::ContainerOptions;
 use crate::app::restart::Restart;
-use crate::resources::Bytes;
 
-/// Derives the lists of known keys, the parser, a job's overrides and the lines of `nodectl plan`.
+/// Derives the lists of known keys, the parser and a job's overrides.
 ///
-/// A row is `"key" => field, parse, show;`. `parse` reports its own errors and returns `None` after
-/// one; an absent key leaves the field at its default. `show` returns `None` for that default.
+/// A row is `"key" => field, parse;`. `parse` reports its own errors and returns `None` after
+/// one; an absent key leaves the field at its default.
 macro_rules! container_keys {
     (
-        processes_and_jobs { $($shared_key:literal => $shared_field:ident, $shared_parse:path, $shared_show:path;)* }
-        processes_only { $($key:literal => $field:ident, $parse:path, $show:path;)* }
+        processes_and_jobs { $($shared_key:literal => $shared_field:ident, $shared_parse:path;)* }
+        processes_only { $($key:literal => $field:ident, $parse:path;)* }
     ) => {
         pub(super) const KEYS: &[&str] = &[$($shared_key,)* $($key,)*];
         pub(crate) const JOB_KEYS: &[&str] = &[$($shared_key,)*];
@@ -43,32 +42,25 @@ macro_rules! container_keys {
                 inherited.$shared_field = own.$shared_field;
             })*
         }
-
-        /// The keys that differ from their defaults, with their values.
-        pub(crate) fn describe(options: &ContainerOptions) -> impl Iterator<Item = (&'static str, String)> {
-            [$(($shared_key, $shared_show(&options.$shared_field)),)* $(($key, $show(&options.$field)),)*]
-                .into_iter()
-                .filter_map(|(key, value)| Some((key, value?)))
-        }
     };
 }
 
 container_keys! {
     processes_and_jobs {
-        "entrypoint" => entrypoint, entrypoint, show_list;
-        "user" => user, user, show_plain;
-        "working_dir" => working_dir, working_dir, show_plain;
-        "shm_size" => shm_bytes, size_of, show_size;
-        "files" => files, files::read, files::show;
-        "extra_hosts" => extra_hosts, project::extra_hosts, project::show_extra_hosts;
+        "entrypoint" => entrypoint, entrypoint;
+        "user" => user, user;
+        "working_dir" => working_dir, working_dir;
+        "shm_size" => shm_bytes, size_of;
+        "files" => files, files::read;
+        "extra_hosts" => extra_hosts, project::extra_hosts;
     }
     processes_only {
-        "init" => init, Field::boolean, show_flag;
-        "hostname" => hostname, project::hostname, show_plain;
-        "restart" => restart, restart, show_restart;
-        "memory_reservation" => memory_reservation_bytes, super::process::memory, show_size;
-        "public_udp" => public_udp, udp::read, udp::show;
-        "disposable" => disposable, disposable, show_disposable;
+        "init" => init, Field::boolean;
+        "hostname" => hostname, project::hostname;
+        "restart" => restart, restart;
+        "memory_reservation" => memory_reservation_bytes, super::process::memory;
+        "public_udp" => public_udp, udp::read;
+        "disposable" => disposable, disposable;
     }
 }
 
@@ -83,37 +75,9 @@ fn read_key<'a, T, F: From<T> + Default>(
     section.get(key).and_then(|field| parse(&field)).map(F::from).unwrap_or_default()
 }
 
-fn show_plain(value: &Option<impl ToString>) -> Option<String> {
-    value.as_ref().map(ToString::to_string)
-}
-
-fn show_list(words: &Option<Vec<String>>) -> Option<String> {
-    words.as_ref().map(|words| format!("{words:?}"))
-}
-
-fn show_size(bytes: &Option<u64>) -> Option<String> {
-    bytes.map(|bytes| Bytes(bytes).to_string())
-}
-
-fn show_flag(is_on: &bool) -> Option<String> {
-    is_on.then(|| "true".to_owned())
-}
-
-fn show_restart(policy: &Restart) -> Option<String> {
-    policy.retries().map(|_| policy.to_string())
-}
-
 fn restart(field: &Field<'_>) -> Option<Restart> {
     let text = field.string("a restart policy", "\"on-failure\"")?;
     text.parse().map_err(|problem: String| field.fail(problem)).ok()
-}
-
-fn show_disposable(paths: &[String]) -> Option<String> {
-    match paths {
-        [] => None,
-        [only] if only == "/" => Some("true".to_owned()),
-        _ => Some(format!("{paths:?}")),
-    }
 }
 
 /// `true`, `false`, or absolute paths.
@@ -191,7 +155,7 @@ mod tests {
             ("entrypoint", "[\"/init\"]", "[\"/init\"]"),
             ("user", "app", "root"),
             ("working_dir", "/srv", "/srv"),
-            ("shm_size", "1 GB", "1 GB"),
+            ("shm_size", "1GB", "1GB"),
             ("init", "true", "true"),
         ] {
             assert_eq!(lines[&format!("process.web.{key}")].value, process);

@@ -38,7 +38,6 @@ pub mod site;
 pub(super) mod storage;
 
 pub use build::SourceBuild;
-pub(crate) use container::describe as describe_container;
 pub use environment::{Environments, environments, flatten, merge as merge_tables};
 pub use overrides::Overrides;
 pub use process::COUNT_MAX;

@@ -93,10 +93,6 @@ pub(crate) fn host_entries(hosts: &[(String, IpAddr)]) -> Vec<String> {
     hosts.iter().map(|(name, address)| format!("{name}={address}")).collect()
 }
 
-pub(super) fn show_extra_hosts(hosts: &[(String, IpAddr)]) -> Option<String> {
-    (!hosts.is_empty()).then(|| host_entries(hosts).join(", "))
-}
-
 /// Underscores are not valid in host names, but Compose allows them and resolvers accept them.
 fn is_host_name(name: &str) -> bool {
     let is_label = |label: &str| {

@@ -8,9 +8,9 @@ use crate::manifest::edit::Draft;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-const EVERYTHING: &str = include_str!("everything.toml");
+pub(super) const EVERYTHING: &str = include_str!("everything.toml");
 /// Keys and combinations that exclude those in `everything.toml`.
-const OTHERS: [&str; 12] = [
+pub(super) const OTHERS: [&str; 12] = [
     "",
     "[process.task]\npublic_udp = [514, '53:5353']\nrestart = 'on-failure:2'\nmemory_reservation = '64MB'\nvolumes = ['a:/a']\n\
      files = [{ content = 'a', path = '/a', sync = true }]\nhealth = { command = 'x', start_interval = '5s' }",

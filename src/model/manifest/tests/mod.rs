@@ -6,6 +6,7 @@ mod edits;
 mod export;
 mod good;
 mod merge;
+mod plans;
 mod projects;
 mod routes;
 

@@ -283,9 +283,7 @@ impl Step {
         let changes_count = |change: &&PlanDifference| match (change.key.strip_prefix(&prefix), &change.after)
         {
             (Some("count"), Some(after)) => *after != count.to_string() && self.states_count(process),
-            (Some(key), Some(_)) => {
-                matches!(key, "autoscale.min" | "autoscale.max") || key.starts_with("schedule.")
-            }
+            (Some("autoscale.min" | "autoscale.max" | "schedule"), Some(_)) => true,
             _ => false,
         };
         self.plan.differences.iter().find(changes_count).map(|change| change.key.as_str())

@@ -222,9 +222,9 @@ mod tests {
         assert_eq!(
             shown,
             [
-                "depends_on = db, billing/api",
+                r#"depends_on = ["db", "billing/api"]"#,
                 "network.callers = declared",
-                "network.egress = none",
+                "network.egress = []",
                 "publish.TOKEN.secret = shop-token",
                 "publish.USER = shop"
             ]

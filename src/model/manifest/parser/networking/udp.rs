@@ -34,11 +34,6 @@ pub(in crate::manifest::parser) fn read(field: &Field<'_>) -> Option<BTreeMap<u1
     Some(ports)
 }
 
-pub(in crate::manifest::parser) fn show(ports: &BTreeMap<u16, u16>) -> Option<String> {
-    let entries: Vec<String> = ports.iter().map(|(public, target)| format!("{public}:{target}")).collect();
-    (!entries.is_empty()).then(|| entries.join(", "))
-}
-
 /// Call after the processes have been read into `spec`.
 pub(in crate::manifest::parser) fn check(top: &Section<'_>, spec: &AppSpec, notes: &mut Vec<String>) {
     let mut owners = BTreeMap::new();

@@ -46,12 +46,6 @@ pub(crate) fn read(field: &Field<'_>) -> Option<Vec<FileMount>> {
     Some(files)
 }
 
-/// The line of `nodectl plan`.
-pub(crate) fn show(files: &[FileMount]) -> Option<String> {
-    let entries: Vec<String> = files.iter().map(ToString::to_string).collect();
-    (!entries.is_empty()).then(|| entries.join(", "))
-}
-
 /// Refuses files that collide with the process's other mounts. Those at the path of a named volume seed it.
 pub(crate) fn check_against_mounts(section: &Section<'_>, spec: &ProcessSpec) {
     let Some(field) = section.get("files") else { return };

@@ -70,7 +70,10 @@ fn pending(state: &ClusterState, release: &Release, except: &[String]) -> Option
             [&difference.before, &difference.after].map(|it| it.as_ref().map(|it| &it.value));
         let source = match &difference.after {
             Some(line) if line.is_private => line.origin.clone().unwrap_or_else(|| "[env]".to_owned()),
-            Some(line) => format!("secret {}", line.value.replace(" (", ", ").trim_end_matches(')')),
+            Some(line) => {
+                let (secret, version) = line.value.rsplit_once(" (")?;
+                format!("secret {secret}, {}", version.trim_end_matches(')'))
+            }
             // It becomes a secret, or ceases to be one, which has a line of its own.
             None if next.secrets.contains_key(name) || next.env.contains_key(name) => return None,
             None => "removed".to_owned(),
