@@ -45,9 +45,8 @@ impl Ignore {
                 continue;
             }
 
-            // Such a pattern would match nothing, and its files would be published. Windows PowerShell's `>>` appends
-            // UTF-16 to any file, which leaves zero bytes.
-            if line.contains('\0') || check_values(line, |line| Some(line.to_owned())).is_err() {
+            // Such a pattern would match nothing, and its files would be published.
+            if check_values(line, |line| Some(line.to_owned())).is_err() {
                 let problem = "it has bytes that are not UTF-8 text: save the file as UTF-8";
                 return Err(format!("{}: {problem}", index + 1));
             }

@@ -1,7 +1,7 @@
 //! Reads a Procfile, and the shell text of its commands.
 
 use nodectl_model::ids::ProcessName;
-use nodectl_model::syntax::text::{INVALID, InvalidBytes};
+use nodectl_model::syntax::text::{InvalidBytes, check_values};
 use std::collections::BTreeMap;
 
 /// Shell text by process name.
@@ -26,7 +26,7 @@ pub fn parse(text: &str) -> Result<Lines, InvalidLine> {
         if line.is_empty() || line.starts_with('#') || line == "---" {
             continue;
         }
-        if line.contains(INVALID) {
+        if check_values(line, |line| Some(line.to_owned())).is_err() {
             return Err(InvalidLine { number, problem: format!("it {}", InvalidBytes::PROBLEM) });
         }
         let Some((name, command)) = line.split_once(':').filter(|(_, command)| !command.is_empty()) else {
@@ -86,8 +86,10 @@ mod tests {
     fn bytes_that_are_not_utf8_pass_only_in_a_comment() {
         let parsed = |bytes: &[u8]| parse(&nodectl_model::syntax::text::decode(bytes));
         assert!(parsed(b"# caf\xe9\nweb: run").is_ok());
-        let error = parsed(b"# caf\xe9\nweb: run caf\xe9").unwrap_err().to_string();
-        assert_eq!(error, "Procfile:2: it has bytes that are not UTF-8 text: save the file as UTF-8");
+        for bytes in [&b"# caf\xe9\nweb: run caf\xe9"[..], b"web: run\nw\0:\0 \0x\0"] {
+            let error = parsed(bytes).unwrap_err().to_string();
+            assert_eq!(error, "Procfile:2: it has bytes that are not UTF-8 text: save the file as UTF-8");
+        }
     }
 
     #[test]

@@ -54,10 +54,16 @@ pub fn without_mark(text: &str) -> &str {
 ///
 /// Each gets a tag with its line, so that any format's own parser decides. A syntax error is left for it to report.
 ///
+/// A NUL is refused anywhere. Windows PowerShell's `>>` appends UTF-16 to a UTF-8 file, and a YAML parser takes the
+/// first NUL in that for the end of the file.
+///
 /// # Errors
 /// The first such line.
 pub fn check_values<T: Debug>(text: &str, parse: impl FnOnce(&str) -> Option<T>) -> Result<(), InvalidBytes> {
     const TAG: &str = "not-utf-8-in-line-";
+    if let Some((before, _)) = text.split_once('\0') {
+        return Err(InvalidBytes { line: before.matches('\n').count() + 1 });
+    }
     if !text.contains(INVALID) {
         return Ok(());
     }
@@ -83,6 +89,12 @@ mod tests {
             assert_eq!(decode_strictly(bytes).as_deref(), Ok("wé"));
         }
         assert_eq!(decode_strictly(b"\xff\xfew\x00\n\x00x"), Err(InvalidBytes { line: 2 }));
+    }
+
+    #[test]
+    fn a_nul_is_refused_whatever_the_parser_makes_of_it() {
+        assert_eq!(decode_strictly(b"a: 1\nb\0:\0 \x002\0"), Err(InvalidBytes { line: 2 }));
+        assert_eq!(check_values("a: 1\n\n# \0", |_| None::<()>), Err(InvalidBytes { line: 3 }));
     }
 
     #[test]

@@ -29,6 +29,15 @@ fn losses(deployment: &Deployment) -> Vec<String> {
 }
 
 #[test]
+fn a_blueprint_does_not_end_at_a_nul() {
+    let error = document::Document::yaml("render.yaml", "services: []\n\0databases: []\n").err();
+    assert_eq!(
+        error.expect("an error").to_string(),
+        "line 2 has bytes that are not UTF-8 text: save the file as UTF-8"
+    );
+}
+
+#[test]
 fn statics_are_lost_unless_the_framework_serves_them() {
     let rails = "config/environments/production.rb";
     let by_variable = "config.public_file_server.enabled = ENV['RAILS_SERVE_STATIC_FILES'].present?";

@@ -32,6 +32,12 @@ fn env_files_have_composes_dialect_and_yield_to_environment() {
 }
 
 #[test]
+fn a_compose_file_does_not_end_at_a_nul() {
+    let error = Fixture::of("services:\n  a: {image: a}\n \0 \0b\0:\0").error();
+    assert!(error.contains("compose.yaml: line 3 has bytes that are not UTF-8 text"), "{error}");
+}
+
+#[test]
 fn an_override_file_applies_unless_files_are_named() {
     let base = "services:
       a: {image: a, command: [x, y], environment: [A=1, B=2], ports: ['80:80'], dns: [1.1.1.1], user: app,
