@@ -35,7 +35,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
 }
 
 /// As [`read_text`], but leaves bytes that are not text to [`text::check_values`].
-fn read_any(path: &Path) -> io::Result<String> {
+pub(crate) fn read_any(path: &Path) -> io::Result<String> {
     let read = || {
         let input: Box<dyn Read> =
             if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(path)?) };

@@ -10,8 +10,10 @@ use super::load_error::LoadError;
 use super::merge::{merge, remove_marks};
 use super::yaml::{self, entries, entries_mut, is_true, items, strings, take, text};
 use crate::dotenv::{self, Variables};
+use nodectl_model::syntax::text::check_values;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// Counts each time that a file is read, since files can include each other many times over.
@@ -86,7 +88,7 @@ impl Loader {
     pub fn name(&mut self, files: &[PathBuf], variables: &Variables) -> Result<Option<String>, LoadError> {
         let mut name = None;
         for file in files {
-            let content = self.read(file)?;
+            let content = self.read(file, dotenv::read_text)?;
             yaml::check_spaces(&content).map_err(in_file(file))?;
             let documents = yaml::Reader::default().parse(&content, &mut |text: &str| Ok(text.to_owned()));
             for document in documents.map_err(in_file(file))? {
@@ -165,7 +167,7 @@ impl Loader {
         Ok(self.root.as_deref().map_or(Ok(()), |root| super::confine::check(root, file))?)
     }
 
-    fn read(&mut self, file: &Path) -> Result<String, LoadError> {
+    fn read(&mut self, file: &Path, read_text: fn(&Path) -> io::Result<String>) -> Result<String, LoadError> {
         self.confine(file)?;
         self.reads += 1;
         if self.reads > READS_MAX {
@@ -174,7 +176,7 @@ impl Loader {
 
         let content = match self.texts.get(file) {
             Some(content) => content.clone(),
-            None => dotenv::read_text(file)?,
+            None => read_text(file)?,
         };
         // Parsing takes more time and memory than the text suggests.
         self.yaml.count(4 * content.len())?;
@@ -189,16 +191,24 @@ impl Loader {
         outer: Lookup<'_>,
         variables: &mut Variables,
     ) -> Result<(), LoadError> {
-        let content = self.read(file)?;
-        let result = match is_raw {
-            true => env_file::parse_raw(&content, outer, variables, &mut self.interpolator),
-            false => env_file::parse(&content, outer, variables, &mut self.interpolator),
+        let content = self.read(file, dotenv::read_any)?;
+        let parse = if is_raw { env_file::parse_raw } else { env_file::parse };
+
+        // As in `config import`, a comment may have any bytes, unless the file has a syntax error.
+        let values = |text: &str| {
+            let mut values = variables.clone();
+            let result = parse(text, outer, &mut values, &mut Interpolator::default());
+            Some(result.map(|()| values).map_err(|_| text.to_owned()))
         };
-        result.map_err(|problem| LoadError::Invalid(format!("{}:{problem}", shown(file))))
+        check_values(&content, values)
+            .map_err(|error| LoadError::Invalid(error.to_string()).at(shown(file)))?;
+
+        parse(&content, outer, variables, &mut self.interpolator)
+            .map_err(|problem| LoadError::Invalid(format!("{}:{problem}", shown(file))))
     }
 
     fn documents(&mut self, file: &Path, scope: Scope<'_>) -> Result<Vec<Value>, LoadError> {
-        let content = self.read(file)?;
+        let content = self.read(file, dotenv::read_text)?;
         yaml::check_spaces(&content).map_err(in_file(file))?;
 
         let lookup = |name: &str| scope.variables.get(name).cloned();

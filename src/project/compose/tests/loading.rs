@@ -147,3 +147,23 @@ fn expansion_is_bounded() {
     let files: Vec<(&str, &str)> = files.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect();
     assert!(Fixture::new(&files).error().contains("1000 files"));
 }
+
+#[test]
+fn only_the_comments_of_env_files_may_have_other_bytes_than_utf8() {
+    let text = "services: {a: {image: $IMAGE, env_file: [one, {path: raw, format: raw}]}}";
+    let fixture = Fixture::of(text);
+    let write = |name: &str, bytes: &[u8]| std::fs::write(fixture.options.dir.join(name), bytes).unwrap();
+    write(".env", b"# caf\xe9\nIMAGE=a\n");
+    write("one", b"A=1 # caf\xe9\n");
+    write("raw", b"# caf\xe9\nB=2\n");
+    assert_eq!(fixture.service("a")["image"], "a");
+    assert_eq!(fixture.service("a")["environment"], json!({"A": "1", "B": "2"}));
+
+    for (name, bytes) in
+        [("raw", &b"\nB=2 # caf\xe9"[..]), ("one", b"# caf\xe9\nA=caf\xe9"), (".env", b"IMAGE=a\nB\0=\0")]
+    {
+        write(name, bytes);
+        let error = fixture.error();
+        assert!(error.contains(&format!("{name}: line 2 has bytes that are not UTF-8 text")), "{error}");
+    }
+}
