@@ -1,12 +1,15 @@
 // Runs PROGRAM, with the same arguments and process id, on a wall clock that is SHIFT_S seconds ahead.
 //
-// nodectl is linked statically, so no library can be preloaded. A child process instead stops it right after `exec`,
-// and redirects `clock_gettime` in its vDSO. Programs that it executes have the machine's clock. For amd64.
+// nodectl is linked statically, so no library can be preloaded. A child process instead traces it, and redirects
+// `clock_gettime` in its vDSO after every `exec`: a node executes itself again at its start. The programs that it starts
+// get the same clock, or its proxy would find its certificates expired. Their own children, such as containers, have
+// the machine's clock after an `exec`. For amd64.
 
 #include <dlfcn.h>
 #include <elf.h>
 #include <err.h>
 #include <fcntl.h>
+#include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <string.h>
@@ -27,7 +30,10 @@ static uintptr_t vdso_address(pid_t pid) {
     int auxv = open_proc(pid, "auxv", O_RDONLY);
     Elf64_auxv_t entry;
     while (read(auxv, &entry, sizeof entry) == sizeof entry) {
-        if (entry.a_type == AT_SYSINFO_EHDR) return entry.a_un.a_val;
+        if (entry.a_type == AT_SYSINFO_EHDR) {
+            close(auxv);
+            return entry.a_un.a_val;
+        }
     }
     errx(1, "process %d has no vDSO", pid);
 }
@@ -60,6 +66,27 @@ static void shift_clock(pid_t pid) {
     uintptr_t vdso = vdso_address(pid);
     if (pwrite(memory, code, sizeof code, vdso + code_at) < 0) err(1, "could not write the code");
     if (pwrite(memory, jump, sizeof jump, vdso + function_at) < 0) err(1, "could not write the jump");
+    close(memory);
+}
+
+// Resumes the traced threads after each stop, until none is left.
+static void trace(pid_t program) {
+    int status;
+    for (pid_t pid; (pid = waitpid(-1, &status, __WALL)) > 0;) {
+        if (!WIFSTOPPED(status)) continue;
+
+        int event = status >> 16;
+        if (event == PTRACE_EVENT_EXEC) {
+            shift_clock(pid);
+            ptrace(pid == program ? PTRACE_CONT : PTRACE_DETACH, pid, 0, 0);
+        } else if (event == PTRACE_EVENT_STOP && WSTOPSIG(status) != SIGTRAP) {
+            // Stopped by a signal, until SIGCONT.
+            ptrace(PTRACE_LISTEN, pid, 0, 0);
+        } else {
+            // A stop without an event is a signal on its way to the thread.
+            ptrace(PTRACE_CONT, pid, 0, event == 0 ? WSTOPSIG(status) : 0);
+        }
+    }
 }
 
 int main(int argc, char **argv) {
@@ -69,11 +96,11 @@ int main(int argc, char **argv) {
 
     if (fork() == 0) {
         // If this process fails, the program is killed, and does not run on the wrong clock.
-        if (ptrace(PTRACE_SEIZE, program, 0, PTRACE_O_TRACEEXEC | PTRACE_O_EXITKILL) < 0) err(1, "ptrace");
+        int children = PTRACE_O_TRACECLONE | PTRACE_O_TRACEFORK | PTRACE_O_TRACEVFORK;
+        if (ptrace(PTRACE_SEIZE, program, 0, children | PTRACE_O_TRACEEXEC | PTRACE_O_EXITKILL) < 0) err(1, "ptrace");
         if (write(attached[1], "", 1) < 0) err(1, "write");
-        waitpid(program, NULL, 0);
-        shift_clock(program);
-        return ptrace(PTRACE_DETACH, program, 0, 0);
+        trace(program);
+        return 0;
     }
 
     char byte;
