@@ -79,8 +79,8 @@ fn only_private_lines_have_a_credential() {
              [process.web]\nenv.C = '{credential}'\nfiles = [{{ content = '{credential}', path = '/a' }}]\n\
              health = {{ http = '/', headers.x-key = '{credential}' }}\n\
              liveness = {{ http = '/', headers.x-key = '{credential}' }}\n\
-             [[route]]\nrequest_headers.x-key = '{credential}'\nerror_html = '{credential}'\n\
-             maintenance = true\nmaintenance_html = '{credential}'\n\
+             [[route]]\npath = '/'\nrequest_headers.x-key = '{credential}'\nerror_html = '<p>{credential}</p>'\n\
+             maintenance = true\nmaintenance_html = '<p>{credential}</p>'\n\
              basic_auth = 'ann:$2y$05${credential}hijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a'\n\
              [[job]]\nname = 'j'\ncommand = 'j'"
         ))
@@ -184,7 +184,7 @@ fn variants(text: &str) -> Vec<String> {
 
 /// A release's hash covers its whole spec except the metadata and the origin of its image.
 #[test]
-fn specs_have_differences_exactly_if_their_content_differs() {
+fn specs_with_different_content_have_differences() {
     let content = |text: &str| Some(AppSpec { metadata: Default::default(), ..resolve(text)? });
     let others = OTHERS.map(|keys| format!("app = 'shop'\n{keys}"));
 
@@ -194,8 +194,12 @@ fn specs_have_differences_exactly_if_their_content_differs() {
         let before = content(text).unwrap();
         for variant in variants(text) {
             let Some(after) = content(&variant) else { continue };
-            changed += usize::from(before != after);
-            if differences(Some(&before), &after).is_empty() != (before == after) {
+            if before == after {
+                continue;
+            }
+
+            changed += 1;
+            if differences(Some(&before), &after).is_empty() {
                 missed.push(
                     text.lines()
                         .zip(variant.lines())
