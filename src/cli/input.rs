@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn files_and_devices_are_read_only_up_to_the_limit() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        file.as_file().set_len(TEXT_BYTES_MAX as u64).unwrap();
+        std::fs::write(file.path(), " ".repeat(TEXT_BYTES_MAX)).unwrap();
         assert_eq!(read_manifest(file.path()).unwrap().len(), TEXT_BYTES_MAX);
 
         file.as_file().set_len(2 << 30).unwrap();
