@@ -42,7 +42,7 @@ pub struct Arguments {
 
 /// The tree of commands, as this system shows it.
 pub fn command() -> Command {
-    crate::platform::available(Arguments::command())
+    crate::platform::available(crate::environment::add_option(Arguments::command()))
 }
 
 pub(super) const CONTEXT_ID: &str = "global_context";

@@ -90,8 +90,7 @@ fn guess_command(line: &[OsString]) -> Result<ArgMatches, clap::Error> {
         parse(&options.iter().cloned().chain(command.iter().map(OsString::from)).collect::<Vec<_>>())
     };
 
-    let corrected =
-        with_default_app(&typed, &error).or_else(|| correct(&args::command(), &typed)).unwrap_or(typed);
+    let corrected = correct(&args::command(), &typed).unwrap_or(typed);
     attempt(&corrected).or_else(|error| {
         let advised =
             advice(&corrected, &error).map(|text| clap::Error::raw(error.kind(), format!("{text}\n")));
@@ -104,7 +103,9 @@ fn guess_command(line: &[OsString]) -> Result<ArgMatches, clap::Error> {
 
 /// Parses the words after `nodectl`.
 fn parse(words: &[OsString]) -> Result<ArgMatches, clap::Error> {
-    help::command().try_get_matches_from([&[OsString::from("nodectl")][..], words].concat())
+    let mut line = [&[OsString::from("nodectl")][..], words].concat();
+    crate::environment::resolve(args::command, &mut line)?;
+    help::command().try_get_matches_from(line)
 }
 
 /// Replaces an unknown verb with its synonym: `node keys inspect` is `node keys show`.
@@ -113,18 +114,6 @@ fn with_usual_verb(typed: &[String], error: &clap::Error) -> Option<Vec<String>>
     let (_, verb) = VERBS.iter().find(|(others, _)| others.contains(&unknown.as_str()))?;
     let mut words = typed.to_vec();
     *words.iter_mut().skip(1).find(|word| **word == unknown)? = (*verb).to_owned();
-    Some(words)
-}
-
-/// Adds the app of ./nodectl.toml to `exec -- sh`, where clap takes the only word for the target.
-fn with_default_app(typed: &[String], error: &clap::Error) -> Option<Vec<String>> {
-    let [verb, .., dashes, _] = typed else { return None };
-    if verb != "exec" || dashes != "--" || error.kind() != ErrorKind::MissingRequiredArgument {
-        return None;
-    }
-
-    let mut words = typed.to_vec();
-    words.insert(1, format!("--app={}", crate::target::choose_app(None).ok()?.target.app));
     Some(words)
 }
 

@@ -9,6 +9,7 @@ mod args;
 mod client;
 mod commands;
 mod confirm;
+mod environment;
 mod failure;
 mod former;
 mod guesses;
@@ -170,7 +171,9 @@ fn read_arguments(matches: &clap::ArgMatches) -> Result<(Arguments, client::Clie
 
     let (address, context) = client::address::choose(option("addr", &arguments.addr), context);
     let tenant = arguments.tenant.clone().filter(|tenant| !tenant.is_empty());
-    Ok((arguments, client::Client::selecting(address, context, tenant)))
+    let client = || client::Client::selecting(address.clone(), context.clone(), tenant.clone());
+    environment::ask_at_terminal(matches, client());
+    Ok((arguments, client()))
 }
 
 /// Converts the result of a command that `main` ran to an exit status, and reports any error.
@@ -244,6 +247,7 @@ impl Request {
 }
 
 async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
+    environment::confirm(&client).await?;
     match verb {
         Verb::Dev(_)
         | Verb::Init(_)

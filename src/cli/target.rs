@@ -4,6 +4,7 @@
 use super::failure::Failure;
 use crate::output::OutputArguments;
 use clap::Args;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -177,7 +178,8 @@ pub fn choose_optional(args: &TargetArguments) -> anyhow::Result<Option<Chosen>>
         return Ok(Some(Chosen { target: Target::app(app), note: None }));
     }
     let path = find_manifest();
-    let Some(app) = manifest_app(&path)? else { return Ok(None) };
+    let Some(ManifestApps { top, environments }) = manifest_apps(&path)? else { return Ok(None) };
+    let app = crate::environment::choose(top, &environments)?;
     let note = format!("app {app} ({})", path.display());
     Ok(Some(Chosen { target: Target::app(app), note: Some(note) }))
 }
@@ -188,6 +190,32 @@ pub fn choose_optional(args: &TargetArguments) -> anyhow::Result<Option<Chosen>>
 /// As for [`choose`].
 pub fn choose_app(app: Option<&String>) -> anyhow::Result<Chosen> {
     choose(&TargetArguments { target: None, app: app.cloned() })
+}
+
+/// The app of an environment.
+pub struct EnvironmentApp {
+    pub app: String,
+    /// Neither the top level nor another environment has that app.
+    pub is_exclusive: bool,
+}
+
+/// Returns the app that an environment of ./nodectl.toml has.
+///
+/// # Errors
+/// The manifest is missing or unreadable, or has no such environment.
+pub fn app_of_environment(name: &str) -> anyhow::Result<EnvironmentApp> {
+    let path = find_manifest();
+    let Some(ManifestApps { top, mut environments }) = manifest_apps(&path)? else {
+        anyhow::bail!("--environment needs a {MANIFEST} in this directory; name the app with -a APP");
+    };
+    if let Some(app) = environments.remove(name) {
+        let is_exclusive = app != top && environments.values().all(|other| *other != app);
+        return Ok(EnvironmentApp { app, is_exclusive });
+    }
+
+    let known: Vec<String> = environments.into_keys().collect();
+    let known = if known.is_empty() { "no [environment.NAME] table".to_owned() } else { known.join(", ") };
+    anyhow::bail!("there is no environment {name:?}: {} has {}", path.display(), crate::output::plain(&known))
 }
 
 /// The manifest of the current directory, else the nearest one above it. The file may not exist.
@@ -214,8 +242,15 @@ pub fn parent_project() -> Option<PathBuf> {
     None
 }
 
-/// The `app` of a manifest; `None` if there is no such file.
-fn manifest_app(path: &Path) -> anyhow::Result<Option<String>> {
+/// The apps that a manifest deploys.
+struct ManifestApps {
+    top: String,
+    /// By the environment's name.
+    environments: BTreeMap<String, String>,
+}
+
+/// `None` if there is no such file.
+fn manifest_apps(path: &Path) -> anyhow::Result<Option<ManifestApps>> {
     let name = path.display();
     let text = match crate::input::read_manifest(path) {
         Ok(text) => text,
@@ -228,15 +263,21 @@ fn manifest_app(path: &Path) -> anyhow::Result<Option<String>> {
         Failure::new(format!("{name} is not valid TOML: {}", error.message()))
             .hint("run `nodectl deploy` to locate the error, or specify the app with -a APP")
     })?;
-    match table.get("app").and_then(toml::Value::as_str) {
-        Some(app) => match parse_app(app) {
-            Ok(app) => Ok(Some(app)),
-            Err(problem) => Err(Failure::new(format!("{name}: {problem}")).into()),
-        },
-        None => Err(Failure::new(format!("{name} has no `app = \"…\"`"))
+    let parse = |app: &str| parse_app(app).map_err(|problem| Failure::new(format!("{name}: {problem}")));
+    let Some(top) = table.get("app").and_then(toml::Value::as_str) else {
+        return Err(Failure::new(format!("{name} has no `app = \"…\"`"))
             .hint("add it, or name the app with -a APP")
-            .into()),
+            .into());
+    };
+
+    let mut apps = ManifestApps { top: parse(top)?, environments: BTreeMap::new() };
+    for (environment, overrides) in
+        table.get("environment").and_then(toml::Value::as_table).into_iter().flatten()
+    {
+        let app = overrides.get("app").and_then(toml::Value::as_str).unwrap_or(top);
+        apps.environments.insert(environment.clone(), parse(app)?);
     }
+    Ok(Some(apps))
 }
 
 #[cfg(test)]

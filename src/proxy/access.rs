@@ -8,7 +8,11 @@ use super::table::Inside;
 use super::worker::Worker;
 use crate::inside::Entered;
 use nodectl_model::ids::AppKey;
-use nodectl_model::routes::policy::{Caller, CallerPolicy, Refusal};
+use nodectl_model::routes::policy::{BlockedCall, Caller, CallerPolicy, Refusal};
+use std::net::IpAddr;
+
+/// The node reads the counts every second, so a worker can start again at this many different calls.
+const BLOCKED_CALLS_MAX: usize = 256;
 
 /// The policy of one app's address.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,11 +36,7 @@ impl Access {
             depends_on: [self.app.clone()].into(),
             ..Caller::of_tenant(from.tenant.clone())
         };
-        self.admits(&caller)
-    }
-
-    pub fn admits(&self, caller: &Caller) -> bool {
-        self.policy.check(caller, &self.app).is_ok()
+        self.policy.check(&caller, &self.app).is_ok()
     }
 
     /// # Errors
@@ -60,6 +60,12 @@ impl Access {
             }
             Refusal::NotAllowed => format!("{name} is in another tenant, which has not allowed this caller"),
             Refusal::Isolated => format!("a preview may not connect to {name}"),
+            Refusal::Rehearsal => {
+                return format!("a rehearsal may connect to {name} only if rehearsal_depends_on lists it");
+            }
+            Refusal::Production => {
+                format!("{name} belongs to production, and this environment has not named it")
+            }
             Refusal::NotDeclared => format!("{name} accepts only callers that list it in depends_on"),
         };
         match &caller.app {
@@ -74,8 +80,38 @@ impl Access {
 /// # Errors
 /// The reason for the denial.
 pub fn check(worker: &Worker, app: &Inside, entered: &Entered) -> Result<(), String> {
-    let verdict = app.access.check(entered.caller(&worker.callers));
-    verdict.inspect_err(|_| super::stats::count(&worker.denied, 1))
+    check_caller(worker, app, entered.caller(&worker.callers))
+}
+
+/// As [`check`], for a container of any node.
+pub fn check_caller(worker: &Worker, app: &Inside, caller: Option<&Caller>) -> Result<(), String> {
+    let access = &app.access;
+    access.check(caller).inspect_err(|_| {
+        // The caller's tenant will see the record.
+        let informed = caller.filter(|caller| access.policy.is_visible_to(caller, &access.app));
+        count_denial(worker, informed, Some(&access.app));
+    })
+}
+
+/// Whether a client of a public port is a rehearsal on this node. It counts that denial. The firewall keeps a rehearsal
+/// from the other nodes, which would not know it.
+pub fn denies_public_client(worker: &Worker, from: IpAddr) -> bool {
+    let callers = worker.callers.borrow();
+    let rehearsal = callers.get(&from.to_canonical()).filter(|caller| caller.is_rehearsal);
+    rehearsal.inspect(|caller| count_denial(worker, Some(caller), None)).is_some()
+}
+
+fn count_denial(worker: &Worker, caller: Option<&Caller>, callee: Option<&AppKey>) {
+    super::stats::count(&worker.denied, 1);
+    let Some(Caller { tenant, app: Some(app), is_rehearsal, .. }) = caller else { return };
+
+    let caller = AppKey { tenant: tenant.clone(), app: app.clone() };
+    let call = BlockedCall { caller, is_rehearsal: *is_rehearsal, callee: callee.cloned() };
+    let mut blocked = worker.blocked.borrow_mut();
+    if blocked.len() >= BLOCKED_CALLS_MAX && !blocked.contains_key(&call) {
+        blocked.clear();
+    }
+    *blocked.entry(call).or_default() += 1;
 }
 
 /// Returns once the policy denies the connection, which may be immediately.

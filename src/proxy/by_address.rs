@@ -6,7 +6,7 @@
 use super::client_address::{self, Source};
 use super::inside::Entered;
 use super::worker::Worker;
-use super::{hop, stats, stream};
+use super::{access, hop, stream};
 use ipnet::Ipv4Net;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::routes::RoutingTable;
@@ -120,11 +120,9 @@ fn app_at(worker: &Worker, address: Ipv4Addr) -> Option<u16> {
 impl Grant {
     /// Counts a denial.
     fn is_denied(&self) -> bool {
-        let is_denied = self.worker.table().is_some_and(|table| {
-            table.inside(self.app_number).is_some_and(|app| !app.access.admits(&self.call.caller))
-        });
-        stats::count(&self.worker.denied, u64::from(is_denied));
-        is_denied
+        let Some(table) = self.worker.table() else { return false };
+        let app = table.inside(self.app_number);
+        app.is_some_and(|app| access::check_caller(&self.worker, app, Some(&self.call.caller)).is_err())
     }
 }
 

@@ -6,6 +6,7 @@ use super::by_release::{ByRelease, ReleaseStats};
 use super::control::{convert, wire};
 use super::tick;
 use nodectl_model::ids::{InstanceId, NodeId, ProcessKey, ReleaseNumber};
+use nodectl_model::routes::policy::BlockedCall;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -28,6 +29,8 @@ pub struct Stats {
     pub unrouted: u64,
     /// Requests and TCP connections of containers that the network policy denied.
     pub denied: u64,
+    /// The recent ones among them, with a count that changes at each denial.
+    pub blocked: BTreeMap<BlockedCall, u64>,
     /// Nodes that this proxy's pings suggest are down.
     pub suspected: BTreeSet<NodeId>,
 }
@@ -92,6 +95,7 @@ impl Stats {
             connections: stats.connections,
             unrouted: stats.unrouted,
             denied: stats.denied,
+            blocked: stats.blocked.iter().filter_map(convert::blocked_from_wire).collect(),
             suspected: stats
                 .suspected
                 .iter()
@@ -130,6 +134,7 @@ impl Stats {
             connections: self.connections,
             unrouted: self.unrouted,
             denied: self.denied,
+            blocked: self.blocked.iter().map(convert::blocked_to_wire).collect(),
             suspected: self.suspected.iter().map(|node| convert::id_to_wire(node.0)).collect(),
             long_responses: Vec::new(),
             ledgers: Vec::new(),
@@ -167,6 +172,9 @@ impl Stats {
         self.connections += other.connections;
         self.unrouted += other.unrouted;
         self.denied += other.denied;
+        for (call, count) in other.blocked {
+            *self.blocked.entry(call).or_default() += count;
+        }
         self.suspected.extend(other.suspected);
     }
 }
@@ -287,12 +295,14 @@ mod tests {
             ..Default::default()
         };
 
+        let call = BlockedCall { caller: key.app.clone(), is_rehearsal: true, callee: Some(key.app.clone()) };
         let one = Stats {
             services: [(key, service)].into(),
             instances: [((InstanceId(1), 2), InstanceStats { requests: 4, in_flight: 1 })].into(),
             connections: 2,
             unrouted: 1,
             denied: 3,
+            blocked: [(call, 3)].into(),
             suspected: [NodeId(7)].into(),
         };
 

@@ -61,7 +61,7 @@ pub async fn play(start: ExecStart, mut input: Streaming<ExecInput>, to: Sender<
     }
 }
 
-fn started(node: &Node) -> ExecStart {
+pub fn started(node: &Node) -> ExecStart {
     node.scripts.exec.lock().expect("no panic").last().expect("an exec").clone()
 }
 

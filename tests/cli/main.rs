@@ -9,6 +9,7 @@ mod changes;
 mod cluster_file;
 mod config;
 mod deploy;
+mod environments;
 mod exec;
 mod fixtures;
 mod former_names;

@@ -41,7 +41,7 @@ fn started() -> DeployReply {
 fn releases_are_listed_newest_first_with_their_state() {
     let node = Node::start();
     let releases = vec![release(4, "reverted"), release(3, "serving"), release(2, "served"), release(1, "")];
-    node.scripts.releases.answer(ReleasesReply { app: "shop".into(), releases });
+    node.scripts.releases.answer(ReleasesReply { app: "shop".into(), releases, environment: None });
     node.run(&["releases", "shop"]).matches("releases", &[]);
     for flag in ["-a", "-n"] {
         assert_eq!(node.run(&["releases", flag, "shop"]).code, Some(0));

@@ -44,8 +44,8 @@ pub struct Build {
     pub revision: String,
     /// The value of [`INPUTS_LABEL`]; empty for none.
     pub inputs: String,
-    /// The build is that of a preview or a plan, so its steps reach none of the tenant's apps.
-    pub is_isolated: bool,
+    /// The identity of its steps in the network policy.
+    pub caller: Caller,
     /// The first line of its log.
     pub note: Option<String>,
     /// The context arrives as a list of files, which updates this.
@@ -253,8 +253,7 @@ impl Executor for Job {
             accepts_command_line: false,
         };
 
-        let caller = Caller::of_tenant(self.build.options.tenant.clone());
-        let launch = launch(command, Caller { is_isolated: self.build.is_isolated, ..caller });
+        let launch = launch(command, self.build.caller.clone());
         let exit = self.runtime.block_on(sandbox.execute(launch, &mut stream::empty().boxed()))?;
         match (exit.status, exit.reason) {
             (0, _) => Ok(exit.id_base),

@@ -123,6 +123,8 @@ impl Run {
                 egress: release.spec.network.egress.clone(),
                 project: release.spec.network.project.clone(),
                 is_isolated: release.spec.network.is_isolated,
+                is_rehearsal: release.spec.network.is_rehearsal,
+                confinement: release.spec.network.confinement.clone(),
                 ..NetworkSpec::default()
             },
             ..AppSpec::default()

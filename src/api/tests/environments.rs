@@ -107,7 +107,7 @@ async fn production_may_have_an_app_name_of_its_own() {
     let text = format!("app = 'shop'\ndatabases = ['main']\n{STAGING}[environment.live]\napp = 'shop-live'");
     deploy(&world, &text, "live").await.unwrap();
     let refusal = deploy(&world, &text, "staging").await.unwrap_err();
-    assert!(refusal.message().contains("production app shop-live"), "{refusal}");
+    assert!(refusal.message().contains("share the database main with production"), "{refusal}");
 }
 
 #[tokio::test]
@@ -130,6 +130,225 @@ async fn environments_without_production_need_nothing_until_it_arrives() {
         text.replace("[environment.qa]", "route = [{ host = 'a.test', allow = '::1' }]\n[environment.qa]");
     deploy(&world, &restricted, "staging").await.unwrap();
     deploy(&world, &restricted, "staging").await.unwrap_err();
+}
+
+fn reaches(world: &World, app: &str, callee: &str) -> bool {
+    world.store.state().may_connect(&key(app), &spec(world, app).network, &key(callee))
+}
+
+fn confinement_warning(world: &World, app: &str) -> Option<String> {
+    let state = world.store.state();
+    state.confinement_warning(state.app(&key(app)).unwrap())
+}
+
+/// As for the releases of version 0.8.
+fn forget_confinement(world: &World) {
+    world.store.change(|state| {
+        for key in state.releases.keys().cloned().collect::<Vec<_>>() {
+            let release = Arc::make_mut(state.releases.get_mut(&key).unwrap());
+            let spec = Arc::make_mut(&mut release.spec);
+            spec.network.confinement = None;
+            Arc::make_mut(&mut spec.metadata).isolates_rehearsal = false;
+            release.hash = nodectl_proto::hash::content_hash(&release.image, &release.spec);
+        }
+    });
+}
+
+#[tokio::test]
+async fn environment_reaches_only_its_siblings_and_what_it_names() {
+    let world = world().await;
+    world.deployed("app = 'mail'").await;
+    let text = format!(
+        "app = 'shop'\n{STAGING}depends_on = ['mail']\ndatabases = ['copy']\n[environment.qa]\napp = 'shop-qa'\n\
+         [environment.alice]\napp = 'shop-alice'"
+    );
+    deploy(&world, SEARCH, "staging").await.unwrap();
+    for environment in ["", "staging", "qa", "alice"] {
+        deploy(&world, &text, environment).await.unwrap();
+    }
+    edit(&world, "shop-staging").await;
+
+    for (callee, is_reached) in [
+        ("shop", false),
+        ("search", false),
+        ("main", false),
+        ("mail", true),
+        ("copy", true),
+        ("search-staging", true),
+        ("shop-qa", true),
+    ] {
+        assert_eq!(reaches(&world, "shop-staging", callee), is_reached, "{callee}");
+    }
+    assert!(reaches(&world, "shop", "shop-staging"));
+    assert!(!reaches(&world, "shop-alice", "search"));
+}
+
+#[tokio::test]
+async fn regions_and_a_tenant_without_production_keep_their_reach() {
+    let world = world().await;
+    let regions = "app = 'api'\nenvironment.eu.app = 'api-eu'\nenvironment.us.app = 'api-us'";
+    let text = format!("app = 'shop'\nenv.SEARCH_URL = 'http://search.internal'\n{STAGING}");
+    deploy(&world, &text, "staging").await.unwrap();
+    assert!(reaches(&world, "shop-staging", "search"));
+
+    // Production is closed as soon as it exists, and the rest of its tenant at the next deploy.
+    deploy(&world, &text, "").await.unwrap();
+    assert!(!reaches(&world, "shop-staging", "shop") && reaches(&world, "shop-staging", "search"));
+    assert!(
+        confinement_warning(&world, "shop-staging").unwrap().contains("production's copy, main, search,")
+    );
+
+    for region in ["eu", "us", "eu"] {
+        deploy(&world, regions, region).await.unwrap();
+    }
+    assert!(reaches(&world, "api-eu", "search") && reaches(&world, "api-eu", "api-us"));
+}
+
+#[tokio::test]
+async fn variable_that_names_production_is_refused_with_the_line_to_add() {
+    for value in [
+        "http://search.internal",
+        "SEARCH.INTERNAL:80",
+        "a.test,web.search.internal.",
+        "amqp://ann@search.default.tenant.internal/queue",
+        "http://index:80/",
+    ] {
+        let world = world().await;
+        deploy(&world, "app = 'search'\nproject = { name = 'site', names = ['index'] }", "").await.unwrap();
+        let text = format!("app = 'shop'\nproject.name = 'site'\nenv.PLACE = '{value}'\n{STAGING}");
+        deploy(&world, &text, "").await.unwrap();
+
+        let refusal = deploy(&world, &text, "staging").await.unwrap_err();
+        assert!(refusal.message().contains("PLACE names production's search"), "{value}: {refusal}");
+        assert!(refusal.message().contains("add depends_on = [\"search\"] to share it"), "{refusal}");
+
+        for line in ["depends_on = ['search']", "env.PLACE = 'research.internal'"] {
+            deploy(&world, &format!("{text}{line}"), "staging").await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn mount_of_production_must_be_named() {
+    for (volumes, resource) in [
+        ("[{ name = 'uploads', path = '/uploads', shared = true }]", Some("volume uploads")),
+        ("['/srv/media:/media']", Some("host path /srv/media")),
+        ("['/srv/media:/media:ro']", None),
+        ("['data:/data']", None),
+    ] {
+        let world = world().await;
+        let line = format!("process.web.volumes = {volumes}");
+        let text = format!("app = 'shop'\nproject.name = 'site'\n{line}\n{STAGING}");
+        deploy(&world, &text, "").await.unwrap();
+
+        let refusal = deploy(&world, &text, "staging").await.err();
+        let first_part = refusal.as_ref().and_then(|it| it.message().split(" with production").next());
+        let expected = resource.map(|it| format!("nodectl.toml:3: environment staging would share the {it}"));
+        assert_eq!(first_part, expected.as_deref());
+        deploy(&world, &format!("{text}{line}"), "staging").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn earlier_environment_keeps_its_reach_until_a_deploy_with_consent() {
+    let world = world().await;
+    let text = format!("app = 'shop'\n{STAGING}databases = ['copy']");
+    for environment in ["", "staging"] {
+        deploy(&world, &text, environment).await.unwrap();
+    }
+    forget_confinement(&world);
+
+    edit(&world, "shop-staging").await;
+    assert!(reaches(&world, "shop-staging", "search"));
+    assert!(
+        confinement_warning(&world, "shop-staging").unwrap().contains("production's main, search, shop,")
+    );
+
+    let by_image = v1::DeployRequest {
+        source: Some(v1::deploy_request::Source::Image(v1::ImageSource {
+            image: "shop".into(),
+            app: "shop-staging".into(),
+            ..Default::default()
+        })),
+        ..Default::default()
+    };
+    for request in [request(&text, "staging"), by_image] {
+        let refusal = world.apps().deploy(request).await.unwrap_err();
+        assert!(refusal.message().contains("no longer reach production's main, search, shop;"), "{refusal}");
+    }
+
+    let accepted_findings = vec!["confined-environment".to_owned()];
+    world.apps().deploy(v1::DeployRequest { accepted_findings, ..request(&text, "staging") }).await.unwrap();
+    world.settle();
+    assert!(!reaches(&world, "shop-staging", "search"));
+    assert_eq!(confinement_warning(&world, "shop-staging"), None);
+    deploy(&world, &format!("{text}\nenv.A = '1'"), "staging").await.unwrap();
+}
+
+#[tokio::test]
+async fn earlier_mount_of_production_is_reported_and_stops_a_deploy_of_an_image() {
+    let world = world().await;
+    let line = "process.web.volumes = ['/srv/media:/media']";
+    let text = format!("app = 'shop'\n{line}\n{STAGING}{line}");
+    for environment in ["", "staging"] {
+        deploy(&world, &text, environment).await.unwrap();
+    }
+    forget_confinement(&world);
+    assert!(confinement_warning(&world, "shop-staging").unwrap().contains("host path /srv/media"));
+
+    let image = v1::ImageSource { image: "shop".into(), app: "shop-staging".into(), port: None };
+    let source = Some(v1::deploy_request::Source::Image(image));
+    let refusal = world.apps().deploy(v1::DeployRequest { source, ..Default::default() }).await.unwrap_err();
+    assert!(refusal.message().contains("share the host path /srv/media with production"), "{refusal}");
+}
+
+#[tokio::test]
+async fn environment_inherits_no_grant_of_a_rehearsal() {
+    let world = world().await;
+    deploy(&world, "app = 'shop'", "").await.unwrap();
+    let text = format!(
+        "app = 'shop'\ndeploy = {{ release_command = 'true', rehearse = true, rehearsal_depends_on = ['search'] }}\n\
+         {STAGING}databases = ['copy']"
+    );
+
+    let refusal = deploy(&world, &text, "staging").await.unwrap_err();
+
+    assert!(refusal.message().contains("set deploy.rehearsal_depends_on to its own"), "{refusal}");
+}
+
+#[tokio::test]
+async fn app_without_a_table_is_production_once_it_is_deployed_as_that() {
+    let world = world().await;
+    let environment_context = Some(v1::EnvironmentContext { name: "staging".into(), ..Default::default() });
+    world
+        .apps()
+        .deploy(v1::DeployRequest { environment_context, ..request("app = 'pay'", "") })
+        .await
+        .unwrap();
+    world.settle();
+
+    let text = format!("app = 'shop'\n{STAGING}");
+    for (text, environment) in [("app = 'pay'", ""), (&text, ""), (&text, "staging")] {
+        deploy(&world, text, environment).await.unwrap();
+    }
+
+    assert!(reaches(&world, "pay", "shop") && !reaches(&world, "shop-staging", "pay"));
+}
+
+#[tokio::test]
+async fn production_that_replaces_staging_with_a_new_restriction_is_not_confined() {
+    let world = world().await;
+    let text = "app = 'shop'\nroute = [{ host = 'a.test' }]\n[environment.staging]\n\
+        [environment.production]\nroute = [{ host = 'a.test', allow = '::1' }]";
+    deploy(&world, text, "staging").await.unwrap();
+
+    world
+        .apps()
+        .deploy(v1::DeployRequest { replace_environment: true, ..request(text, "production") })
+        .await
+        .unwrap();
+
+    assert_eq!(spec(&world, "shop").network.confinement, None);
 }
 
 #[tokio::test]

@@ -236,7 +236,8 @@ async fn refusal_that_a_build_will_lift_keeps_its_app_in_the_order() {
         v1::DeployRequest { source, image_override: Some(UNBUILT_IMAGE.into()), ..Default::default() }
     };
     let load = of("app = 'load'\njob = [{ name = 'load', command = 'true', after = ['source/extract'] }]");
-    let source = of("app = 'source'\njob = [{ name = 'extract', command = 'true', schedule = '0 3 * * *' }]\n\
+    let source =
+        of("app = 'source'\njob = [{ name = 'extract', command = 'true', schedule = '0 3 * * *' }]\n\
         process.web.files = [{ source = 'a.conf', path = '/etc/a.conf' }]");
 
     let plans = plan_batch(&world(Before::Nothing).await, vec![load, source]).await;

@@ -74,6 +74,7 @@ pub trait Databases: Send + Sync + 'static {
 pub struct Archiver {
     pub store: Arc<dyn Store>,
     pub vault: Vault,
+    pub usage: crate::usage::History,
     pub runner: Arc<dyn Runner>,
     pub executors: Arc<dyn Executors>,
     pub databases: Arc<dyn Databases>,

@@ -16,7 +16,7 @@ use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::database::Engine;
 use nodectl_model::database::origin::Purpose;
-use nodectl_model::database::rehearsal::{Rehearsal, fork_name};
+use nodectl_model::database::rehearsal::{self, Rehearsal, fork_name};
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Outcome, State, Task};
@@ -28,6 +28,8 @@ use tokio::time::{sleep, timeout};
 
 const AUTHOR: &str = "scheduler";
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A node reports every second, unless it is down.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const OUTPUT_BYTES_MAX: usize = 2000;
 
 impl Archiver {
@@ -40,9 +42,10 @@ impl Archiver {
             release = deployment.release.0,
             "rehearsing a release"
         );
-        let outcome = self.try_rehearse(&deployment).await;
-        let outcome =
-            outcome.map_err(|reason| format!("the rehearsal failed, so production is untouched: {reason}"));
+        let outcome = match self.try_rehearse(&deployment).await {
+            Ok(()) => Ok(()),
+            Err(cause) => Err(self.describe_failure(&deployment, &cause).await),
+        };
         let message = format!(
             "the rehearsal of v{} {}",
             deployment.release,
@@ -92,6 +95,20 @@ impl Archiver {
         Err(format!("the release command {end} on a fork; see `nodectl job task logs {}`{lines}", task.id))
     }
 
+    /// Adds the calls that the network policy has blocked to the cause of a failure.
+    async fn describe_failure(&self, deployment: &Deployment, cause: &str) -> String {
+        let state = self.store.view().state;
+        let task = state.rehearsal(deployment).and_then(|rehearsal| state.task(&rehearsal.task?));
+        let (Some(task), Some(release)) = (task, state.release(&deployment.app, deployment.release)) else {
+            return format!("the rehearsal failed before its command ran: {cause}");
+        };
+
+        let _ = timeout(REPORT_TIMEOUT, self.usage.await_fresh_report(task.node())).await;
+        let mut blocked = self.usage.blocked_calls(&deployment.app, deployment.started_at);
+        blocked.retain(|call| call.is_rehearsal);
+        rehearsal::describe_failure(&state, release, &blocked, cause)
+    }
+
     /// Makes the forks, and returns the release with their addresses and passwords.
     async fn release_on_forks(&self, deployment: &Deployment) -> Result<Release, String> {
         let (state, app) = (self.store.view().state, &deployment.app);
@@ -104,6 +121,7 @@ impl Archiver {
         }
 
         let mut spec = AppSpec::clone(&release.spec);
+        rehearsal::isolate(&mut spec);
         for (number, original) in originals.into_iter().enumerate() {
             let key = AppKey { tenant: app.tenant.clone(), app: fork_name(deployment, number) };
             let failed = |cause: String| format!("could not fork database {}: {cause}", original.key);

@@ -9,6 +9,7 @@
 //! `instances.rs` keeps the last seconds of each instance, `series.rs` an hour of each app, and
 //! `current.rs` sums both for display. `warm_up.rs` recognizes start-up. Time enters through [`History::tick`].
 
+mod blocked;
 mod canaries;
 mod counts;
 mod current;
@@ -74,6 +75,7 @@ struct Samples {
     warm_ups: WarmUps,
     canaries: canaries::Windows,
     outcomes: outcomes::Outcomes,
+    blocked: blocked::BlockedCalls,
 }
 
 /// Requests through all nodes.
@@ -107,6 +109,8 @@ impl History {
         let mut samples = self.lock();
         let (clock, tick) = (samples.clock, samples.tick);
         let now = samples.now;
+        samples.blocked.record(state, node, std::mem::take(&mut report.blocked), now.max(state.now));
+
         let mut attempts = BTreeMap::<ProcessKey, u64>::new();
         for traffic in std::mem::take(&mut report.traffic) {
             if let Some((key, release, counts)) = read_traffic(state, traffic) {
@@ -138,6 +142,7 @@ impl History {
         samples.tick += 1;
         samples.clock = clock;
         samples.advance_warm_ups(state);
+        samples.blocked.expire(state, now);
 
         let ended = series::step_of(std::mem::replace(&mut samples.now, now));
         if ended != series::step_of(now) {

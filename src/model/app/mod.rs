@@ -393,6 +393,8 @@ pub struct DeployPolicy {
     pub watch: Option<Duration>,
     /// The release command first runs against forks of the app's databases.
     pub rehearse: bool,
+    /// The apps and outside services that the rehearsal may call.
+    pub rehearsal_depends_on: Vec<network::Dependency>,
     /// Promote automatically after a successful trial; otherwise wait for `promote`.
     pub auto_promote: bool,
     /// Set only with the canary strategy.
@@ -409,6 +411,7 @@ impl Default for DeployPolicy {
             auto_revert: true,
             watch: None,
             rehearse: false,
+            rehearsal_depends_on: Vec::new(),
             auto_promote: true,
             canary: None,
         }

@@ -1,5 +1,6 @@
 //! An app's dependencies, and the limits on its connections.
 
+use super::environment::Confinement;
 use super::membership::Membership;
 use crate::database::DatabaseUse;
 use crate::ids::{AppKey, AppName, SecretName, TenantName};
@@ -21,6 +22,10 @@ pub struct NetworkSpec {
     pub declared_callers_only: bool,
     /// Set for a preview: within the cluster, it may connect only to itself and its dependencies.
     pub is_isolated: bool,
+    /// Set only in the spec of a rehearsal's task, which is isolated too.
+    pub is_rehearsal: bool,
+    /// Set by a deploy in an environment that is not production.
+    pub confinement: Option<Confinement>,
     /// `public = false`: the app gets no host under `localhost` or the cluster domain.
     pub is_private: bool,
     /// The CIDR groups that the app may connect to outside the cluster; `None` is no limit.

@@ -4,11 +4,14 @@
 use super::origin::Purpose;
 use super::{Credential, Database};
 use crate::app::secret::{SecretId, SecretRef};
-use crate::app::{AppSpec, Deployment, DeploymentStatus, Stage};
+use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release, Stage};
+use crate::cluster::features::LEVEL_9;
 use crate::cluster::records::DATABASE_REHEARSAL;
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName};
+use crate::routes::policy::{BlockedCall, Refusal};
 use crate::state::ClusterState;
+use crate::tenant::network::{Denial, relative_name};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -87,6 +90,15 @@ impl ClusterState {
         self.databases.values().map(|database| &**database).filter(is_spent).collect()
     }
 
+    /// The warning for a release whose rehearsals still reach the apps that it depends on.
+    pub fn rehearsal_warning(&self, app: &App) -> Option<String> {
+        let spec = &self.active_release(app)?.spec;
+        (spec.deploy.rehearse && !spec.metadata.isolates_rehearsal && self.feature_level >= LEVEL_9).then(|| {
+            "its rehearsals can reach the app itself, its dependencies and public routes; its next deploy ends that"
+                .to_owned()
+        })
+    }
+
     /// Gives a spec the address and the passwords of `fork` wherever it has those of `original`, and takes away
     /// its access to `original` and to the apps that it does not declare.
     pub fn redirect_to_fork(&self, spec: &mut AppSpec, original: &Database, fork: &Database) {
@@ -122,6 +134,51 @@ impl ClusterState {
     }
 }
 
+/// Limits a rehearsal to the apps that its manifest grants. Call it before [`ClusterState::redirect_to_fork`], so that
+/// no grant opens an original database.
+pub fn isolate(spec: &mut AppSpec) {
+    if spec.metadata.isolates_rehearsal {
+        spec.network.is_rehearsal = true;
+        spec.network.depends_on.clone_from(&spec.deploy.rehearsal_depends_on);
+    }
+}
+
+/// The reason with which a deployment ends after its rehearsal has failed for `cause`. It claims only what the
+/// network policy has enforced.
+pub fn describe_failure(
+    state: &ClusterState,
+    release: &Release,
+    blocked: &[BlockedCall],
+    cause: &str,
+) -> String {
+    let Release { app, spec, .. } = release;
+    let mut text = "the rehearsal failed, so the real release command did not run".to_owned();
+    if !spec.metadata.isolates_rehearsal {
+        return format!("{text}: {cause}");
+    }
+
+    let forked = state.rehearsed_databases(app, spec);
+    let is_forked = |key: &AppKey| forked.iter().any(|database| database.key == *key);
+    let grants = spec.deploy.rehearsal_depends_on.iter().filter(|grant| !is_forked(&grant.key(&app.tenant)));
+    let reached: Vec<String> =
+        ["its forks".to_owned()].into_iter().chain(grants.map(ToString::to_string)).collect();
+    text += &format!(". It could reach only {} and the internet", reached.join(", "));
+
+    for call in blocked {
+        let Some(callee) = &call.callee else {
+            text += ". Its call to a public port of the cluster was blocked";
+            continue;
+        };
+        let advice = if is_forked(callee) {
+            "use the variable of that database, which leads to its fork".to_owned()
+        } else {
+            Denial { caller: app.clone(), callee: callee.clone(), refusal: Refusal::Rehearsal }.to_string()
+        };
+        text += &format!(". Its call to {} was blocked: {advice}", relative_name(callee, &app.tenant));
+    }
+    format!("{text}. The cause: {cause}")
+}
+
 /// Replaces the host `old`, also at the end of a longer name such as `standby.main.internal`.
 fn with_host(text: &str, old: &str, new: &str) -> String {
     let mut parts = text.split(old);
@@ -142,6 +199,21 @@ mod tests {
     fn database(name: &str) -> Database {
         let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new(name).unwrap() };
         Database::new(key, name.into(), Engine::Postgres, 18, 1, Origin::Empty)
+    }
+
+    #[test]
+    fn rehearsal_keeps_only_its_grants_and_never_an_original() {
+        let (main, fork) = (database("main"), database("rehearsal-7-1"));
+        let text = "app = 'shop'\ndepends_on = ['pool', 'search']\n\
+            [deploy]\nrelease_command = 'true'\nrehearse = true\nrehearsal_depends_on = ['main', 'search']";
+        let mut spec = crate::manifest::parse("nodectl.toml", text).unwrap().spec;
+        std::sync::Arc::make_mut(&mut spec.metadata).isolates_rehearsal = true;
+
+        isolate(&mut spec);
+        ClusterState::default().redirect_to_fork(&mut spec, &main, &fork);
+
+        assert_eq!(spec.network.depends_on, [Dependency::local(AppName::new("search").unwrap())]);
+        assert!(spec.network.is_rehearsal);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Internal app addresses and their services. An address is the same on every node and stable for
 //! the app's lifetime. Pure; the proxy and `discovery` serve them.
 
-use super::super::ids::{AppKey, ProcessName};
+use super::super::ids::{AppKey, AppName, ProcessName, TenantName};
 use super::direct::DirectRules;
 use super::instances::NamedSlots;
 use super::policy::CallerPolicy;
@@ -103,6 +103,23 @@ pub fn parse_qualified_host(host: &str) -> Option<(Option<&str>, &str, &str)> {
     let (rest, tenant) = rest.rsplit_once('.')?;
     let (process, app) = rest.split_once('.').map_or((None, rest), |(process, app)| (Some(process), app));
     Some((process, app, tenant))
+}
+
+/// The apps whose internal names are in `text`, as a container of `tenant` means them. They need not exist.
+pub fn apps_named_in(text: &str, tenant: &TenantName) -> Vec<AppKey> {
+    let app_of = |host: &str| {
+        let labels: Vec<&str> = host.trim_end_matches('.').split('.').collect();
+        let (tenant, app) = match labels[..] {
+            [.., app, tenant, TENANT_ZONE, DOMAIN] => (TenantName::new(tenant).ok()?, app),
+            [.., app, DOMAIN] => (tenant.clone(), app),
+            _ => return None,
+        };
+        Some(AppKey { tenant, app: AppName::new(app).ok()? })
+    };
+
+    let text = text.to_ascii_lowercase();
+    let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '-' || c == '.'));
+    words.filter_map(app_of).collect()
 }
 
 /// The name at which containers of any tenant reach an app.

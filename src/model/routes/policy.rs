@@ -3,6 +3,7 @@
 //! The callee's half, [`CallerPolicy`], travels in the routing table. The caller's half, [`Caller`],
 //! is fixed when its container starts, so each container is judged by its own release.
 
+use crate::app::environment::Confinement;
 use crate::ids::{AppKey, AppName, InstanceId, NameError, ProcessName, ReleaseNumber, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,12 @@ pub struct Caller {
     /// A preview or its build, which may connect only to its own app and to `depends_on`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_isolated: bool,
+    /// An isolated rehearsal. Its own app is production, and so are the cluster's public routes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rehearsal: bool,
+    /// Set in an environment that is not production.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confinement: Option<Confinement>,
     pub depends_on: BTreeSet<AppKey>,
     /// The project whose short names the container resolves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -53,6 +60,18 @@ pub struct CallerPolicy {
     pub declared_only: bool,
     /// Callers in other tenants.
     pub allowed: BTreeSet<Source>,
+    /// The environment that the app was deployed in; empty for none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub environment: String,
+}
+
+/// A call that the policy has denied.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BlockedCall {
+    pub caller: AppKey,
+    pub is_rehearsal: bool,
+    /// `None` for a public port of the caller's node.
+    pub callee: Option<AppKey>,
 }
 
 /// A tenant, or one of its apps: `billing` or `billing/api`.
@@ -71,6 +90,10 @@ pub enum Refusal {
     NotDeclared,
     /// The caller is a preview, and does not depend on the callee.
     Isolated,
+    /// The caller is a rehearsal, and its manifest does not grant it the callee.
+    Rehearsal,
+    /// The caller runs in another environment, and does not depend on the callee, which is production.
+    Production,
 }
 
 impl Caller {
@@ -85,6 +108,8 @@ impl Caller {
             tenant,
             app: None,
             is_isolated: false,
+            is_rehearsal: false,
+            confinement: None,
             depends_on: BTreeSet::new(),
             project: None,
             instance: None,
@@ -96,22 +121,30 @@ impl Caller {
 impl CallerPolicy {
     /// Checks a connection to `callee`, the app that has this policy.
     pub fn check(&self, caller: &Caller, callee: &AppKey) -> Result<(), Refusal> {
-        if caller.tenant == callee.tenant {
-            if caller.app.as_ref() == Some(&callee.app) {
-                return Ok(());
-            }
-        } else if self.allowance_for(caller).is_none() {
+        let is_same_tenant = caller.tenant == callee.tenant;
+        if is_same_tenant && caller.app.as_ref() == Some(&callee.app) && !caller.is_rehearsal {
+            return Ok(());
+        }
+        if !is_same_tenant && self.allowance_for(caller).is_none() {
             return Err(Refusal::NotAllowed);
         }
-
-        if caller.is_isolated && !caller.depends_on.contains(callee) {
-            return Err(Refusal::Isolated);
-        }
-        if self.declared_only && !caller.depends_on.contains(callee) {
-            return Err(Refusal::NotDeclared);
+        if caller.depends_on.contains(callee) {
+            return Ok(());
         }
 
-        Ok(())
+        let excludes_callee =
+            |confinement: &Confinement| confinement.excludes(&callee.app, &self.environment);
+        if caller.is_rehearsal {
+            Err(Refusal::Rehearsal)
+        } else if caller.is_isolated {
+            Err(Refusal::Isolated)
+        } else if is_same_tenant && caller.confinement.as_ref().is_some_and(excludes_callee) {
+            Err(Refusal::Production)
+        } else if self.declared_only {
+            Err(Refusal::NotDeclared)
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether `caller` may learn that `callee` exists.
@@ -192,6 +225,24 @@ mod tests {
     }
 
     #[test]
+    fn rehearsal_does_not_reach_its_own_app() {
+        let key =
+            |app: &str| AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).unwrap() };
+        let rehearsal = Caller {
+            app: Some(key("shop").app),
+            is_isolated: true,
+            is_rehearsal: true,
+            depends_on: [key("fork")].into(),
+            ..Caller::of_tenant(TenantName::default_tenant())
+        };
+
+        let verdicts =
+            ["fork", "shop", "pool"].map(|app| CallerPolicy::default().check(&rehearsal, &key(app)));
+
+        assert_eq!(verdicts, [Ok(()), Err(Refusal::Rehearsal), Err(Refusal::Rehearsal)]);
+    }
+
+    #[test]
     fn caller_policy_enforces_cross_tenant_allowlist_and_declared_dependencies() {
         let callee =
             AppKey { tenant: TenantName::new("billing").unwrap(), app: AppName::new("api").unwrap() };
@@ -215,7 +266,8 @@ mod tests {
             let Source { tenant, app } = from.parse().unwrap();
             let depends_on = declares.then(|| callee.clone()).into_iter().collect();
             let sources = allowed.split_whitespace().map(|source| source.parse().unwrap());
-            let policy = CallerPolicy { declared_only, allowed: sources.collect() };
+            let policy =
+                CallerPolicy { declared_only, allowed: sources.collect(), ..CallerPolicy::default() };
             let verdict = policy.check(&Caller { app, depends_on, ..Caller::of_tenant(tenant) }, &callee);
             assert_eq!(verdict, expected, "{from} (declares: {declares}) against {policy:?}");
             assert_eq!(CallerPolicy::decode(&policy.encode()).unwrap(), policy);

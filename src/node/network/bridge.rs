@@ -39,6 +39,7 @@ impl Wiring for Bridge {
         // Without a policy the proxy treats all containers alike, so a slow proxy need not delay a start.
         let must_wait = !caller.tenant.is_default()
             || caller.is_isolated
+            || caller.confinement.is_some()
             || caller.project.is_some()
             || self.proxy.may_have_caller_policy();
         self.proxy.callers().insert(key, address, caller.clone());

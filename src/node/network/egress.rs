@@ -4,7 +4,7 @@ use crate::state::source::StateSource;
 use ipnet::Ipv4Net;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::telemetry::Health;
-use nodectl_model::ids::AppKey;
+use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::routes::policy::Caller;
 use nodectl_runtime::network::{self, EgressLimits, Network};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +20,7 @@ type Limit = Option<Vec<Ipv4Net>>;
 pub(crate) struct Egress {
     network: Arc<Network>,
     source: StateSource,
+    node: NodeId,
     containers: Mutex<Containers>,
     /// The limits in the kernel, if known. Locked during an update, so that updates stay in order.
     written: tokio::sync::Mutex<Option<EgressLimits>>,
@@ -37,11 +38,12 @@ struct Containers {
 struct Container {
     address: Ipv4Addr,
     app: AppKey,
+    is_rehearsal: bool,
 }
 
 impl Egress {
-    pub fn new(network: Arc<Network>, source: StateSource) -> Self {
-        Self { network, source, containers: Mutex::default(), written: Default::default() }
+    pub fn new(network: Arc<Network>, source: StateSource, node: NodeId) -> Self {
+        Self { network, source, node, containers: Mutex::default(), written: Default::default() }
     }
 
     /// Adds a container, and returns once its limit is in force. Builds have no limit.
@@ -56,9 +58,9 @@ impl Egress {
         let mut containers = self.containers();
         for (key, address, caller) in adopted {
             let Some(found) = container(*address, caller) else { continue };
-            containers
-                .limits
-                .extend(saved.get(&found.address).map(|limit| (found.app.clone(), limit.clone())));
+            if let Some(limit) = saved.get(&found.address).filter(|_| !found.is_rehearsal) {
+                containers.limits.insert(found.app.clone(), limit.clone());
+            }
             containers.running.insert(key.clone(), found);
         }
     }
@@ -120,7 +122,7 @@ impl Egress {
 
     fn current_limits(&self) -> EgressLimits {
         let mut containers = self.containers();
-        match &self.source {
+        let mut limits = match &self.source {
             StateSource::Server(raft) => {
                 let state = raft.view().state;
                 containers.current_limits(|key| Some(state.egress_ranges(state.app(key)?)))
@@ -128,6 +130,30 @@ impl Egress {
             StateSource::Worker(link) => {
                 let held = link.held();
                 containers.current_limits(|key| Some(held.borrow().table.internal.get(key)?.egress.clone()))
+            }
+        };
+
+        // Another node would take a rehearsal for a visitor of its public ports.
+        for rehearsal in containers.running.values().filter(|container| container.is_rehearsal) {
+            let allowed = limits.remove(&rehearsal.address).unwrap_or_else(|| vec![Ipv4Net::default()]);
+            let closed = self.addresses_of_other_nodes();
+            limits
+                .insert(rehearsal.address, allowed.into_iter().flat_map(|it| without(it, &closed)).collect());
+        }
+        limits
+    }
+
+    fn addresses_of_other_nodes(&self) -> BTreeSet<Ipv4Addr> {
+        match &self.source {
+            StateSource::Server(raft) => {
+                let state = raft.view().state;
+                let others = state.nodes.values().filter(|node| node.id != self.node);
+                others.flat_map(|node| &node.health.endpoints.addresses).copied().collect()
+            }
+            StateSource::Worker(link) => {
+                let held = link.held();
+                let held = held.borrow();
+                held.table.peers.values().flat_map(|peer| &peer.endpoints.addresses).copied().collect()
             }
         }
     }
@@ -140,7 +166,16 @@ impl Egress {
 fn container(address: IpAddr, caller: &Caller) -> Option<Container> {
     let IpAddr::V4(address) = address else { return None };
     let app = AppKey { tenant: caller.tenant.clone(), app: caller.app.clone()? };
-    Some(Container { address, app })
+    Some(Container { address, app, is_rehearsal: caller.is_rehearsal })
+}
+
+/// The fewest networks that cover `range` except `addresses`.
+fn without(range: Ipv4Net, addresses: &BTreeSet<Ipv4Addr>) -> Vec<Ipv4Net> {
+    if addresses.range(range.network()..=range.broadcast()).next().is_none() {
+        return vec![range];
+    }
+    let halves = range.subnets(range.prefix_len() + 1).into_iter().flatten();
+    halves.flat_map(|half| without(half, addresses)).collect()
 }
 
 impl Containers {
@@ -164,9 +199,18 @@ mod tests {
     use nodectl_scheduler::testing::key;
 
     #[test]
+    fn range_is_split_around_an_address() {
+        let rest = without("10.0.0.0/29".parse().unwrap(), &[Ipv4Addr::new(10, 0, 0, 2)].into());
+        let rest: Vec<String> = rest.iter().map(ToString::to_string).collect();
+        assert_eq!(rest, ["10.0.0.0/31", "10.0.0.3/32", "10.0.0.4/30"]);
+    }
+
+    #[test]
     fn running_and_new_containers_keep_the_limit_of_an_unknown_app() {
         let address = Ipv4Addr::new(10, 209, 0, 2);
-        let only = |name: &str| [(name.to_owned(), Container { address, app: key("shop") })].into();
+        let only = |name: &str| {
+            [(name.to_owned(), Container { address, app: key("shop"), is_rehearsal: false })].into()
+        };
         let mut containers = Containers { running: only("1.1"), ..Containers::default() };
         let limited = EgressLimits::from([(address, Vec::new())]);
         assert_eq!(containers.current_limits(|_| Some(Some(Vec::new()))), limited);

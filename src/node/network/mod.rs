@@ -55,7 +55,7 @@ pub(crate) async fn connect(context: &Context) -> anyhow::Result<(Option<Bridge>
         ));
     }
 
-    let egress = Arc::new(Egress::new(network.clone(), context.state_source.clone()));
+    let egress = Arc::new(Egress::new(network.clone(), context.state_source.clone(), context.node));
     let subnets = subnets::Subnets::of(context).map(Arc::new);
     Ok((Some(Bridge { network, subnets, egress, direct, proxy, answers_names }), warnings))
 }

@@ -415,6 +415,7 @@ impl From<&DeployPolicy> for v1::DeployPolicy {
             manual_promote: !policy.auto_promote,
             watch_ms: policy.watch.map(millis),
             rehearse: policy.rehearse,
+            rehearsal_depends_on: policy.rehearsal_depends_on.iter().map(Into::into).collect(),
             canary: policy.canary.as_ref().map(Into::into),
         }
     }
@@ -432,6 +433,7 @@ impl TryFrom<v1::DeployPolicy> for DeployPolicy {
             auto_promote: !policy.manual_promote,
             watch: policy.watch_ms.map(Duration::from_millis),
             rehearse: policy.rehearse,
+            rehearsal_depends_on: list(policy.rehearsal_depends_on, "rehearsal_depends_on")?,
             canary: policy.canary.map(Canary::try_from).transpose().within("canary")?,
         })
     }

@@ -1,10 +1,12 @@
 //! Protobuf conversions for an app's dependencies and connection limits.
 
-use super::{Error, list, name};
+use super::{Error, list, name, required};
 use crate::v1;
+use nodectl_model::app::environment::Confinement;
 use nodectl_model::app::membership::Membership;
 use nodectl_model::app::network::{Dependency, NetworkSpec};
-use nodectl_model::ids::{AppName, SecretName, TenantName};
+use nodectl_model::ids::{AppKey, AppName, SecretName, TenantName};
+use nodectl_model::routes::policy::BlockedCall;
 
 impl From<&NetworkSpec> for v1::NetworkSpec {
     fn from(spec: &NetworkSpec) -> Self {
@@ -20,6 +22,8 @@ impl From<&NetworkSpec> for v1::NetworkSpec {
                 .collect(),
             declared_callers_only: spec.declared_callers_only,
             is_isolated: spec.is_isolated,
+            is_rehearsal: spec.is_rehearsal,
+            confinement: spec.confinement.as_ref().map(Into::into),
             egress: spec
                 .egress
                 .as_ref()
@@ -52,10 +56,52 @@ impl TryFrom<v1::NetworkSpec> for NetworkSpec {
             attached: attached.collect::<Result<_, _>>()?,
             declared_callers_only: spec.declared_callers_only,
             is_isolated: spec.is_isolated,
+            is_rehearsal: spec.is_rehearsal,
+            confinement: spec.confinement.map(Confinement::try_from).transpose()?,
             egress: spec.egress.map(|egress| egress.groups.into_iter().collect()),
             is_private: spec.is_private,
             published: spec.published,
             published_secrets: secrets.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+impl From<&Confinement> for v1::Confinement {
+    fn from(confinement: &Confinement) -> Self {
+        Self {
+            environment: confinement.environment.clone(),
+            is_limited: confinement.production.is_some(),
+            production: confinement.production.iter().flatten().map(ToString::to_string).collect(),
+        }
+    }
+}
+
+impl TryFrom<v1::Confinement> for Confinement {
+    type Error = Error;
+    fn try_from(confinement: v1::Confinement) -> Result<Self, Error> {
+        let names = confinement.production.iter().map(|app| name(AppName::new(app), "production"));
+        let production = confinement.is_limited.then_some(names.collect::<Result<_, _>>()?);
+        Ok(Self { environment: confinement.environment, production })
+    }
+}
+
+impl From<&BlockedCall> for v1::BlockedCall {
+    fn from(call: &BlockedCall) -> Self {
+        Self {
+            caller: Some((&call.caller).into()),
+            is_rehearsal: call.is_rehearsal,
+            callee: call.callee.as_ref().map(Into::into),
+        }
+    }
+}
+
+impl TryFrom<v1::BlockedCall> for BlockedCall {
+    type Error = Error;
+    fn try_from(call: v1::BlockedCall) -> Result<Self, Error> {
+        Ok(Self {
+            caller: required(call.caller, "caller")?,
+            is_rehearsal: call.is_rehearsal,
+            callee: call.callee.map(AppKey::try_from).transpose()?,
         })
     }
 }

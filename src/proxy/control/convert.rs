@@ -12,7 +12,7 @@ use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
 use nodectl_model::routes::outside::Outside;
-use nodectl_model::routes::policy::CallerPolicy;
+use nodectl_model::routes::policy::{BlockedCall, CallerPolicy};
 use nodectl_model::routes::project::ProjectService;
 use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
 use nodectl_pki::Credentials;
@@ -73,6 +73,21 @@ fn app_to_wire(app: &AppKey) -> wire::App {
 
 fn app_from_wire(app: &wire::App) -> Result<AppKey, Malformed> {
     Ok(AppKey { tenant: TenantName::new(&app.tenant)?, app: AppName::new(&app.app)? })
+}
+
+pub fn blocked_to_wire((call, count): (&BlockedCall, &u64)) -> wire::BlockedCall {
+    wire::BlockedCall {
+        caller: app_to_wire(&call.caller),
+        is_rehearsal: call.is_rehearsal,
+        callee: call.callee.as_ref().map(app_to_wire),
+        count: *count,
+    }
+}
+
+pub fn blocked_from_wire(wire: &wire::BlockedCall) -> Option<(BlockedCall, u64)> {
+    let caller = app_from_wire(&wire.caller).ok()?;
+    let callee = wire.callee.as_ref().map(app_from_wire).transpose().ok()?;
+    Some((BlockedCall { caller, is_rehearsal: wire.is_rehearsal, callee }, wire.count))
 }
 
 fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> wire::Internal {
@@ -432,7 +447,11 @@ mod tests {
         };
 
         let web = key("a").process;
-        let callers = CallerPolicy { declared_only: true, allowed: ["billing/api".parse().unwrap()].into() };
+        let callers = CallerPolicy {
+            declared_only: true,
+            allowed: ["billing/api".parse().unwrap()].into(),
+            environment: "staging".into(),
+        };
         let named = |slot, instance| NamedSlot {
             process: web.clone(),
             slot,

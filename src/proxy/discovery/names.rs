@@ -8,6 +8,7 @@ use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::instances::parse_address;
 use nodectl_model::routes::internal::{DOMAIN, Internal, TENANT_ZONE, qualified_host, range};
+use nodectl_model::routes::matcher::host_matches;
 use nodectl_model::routes::policy::{Caller, CallerPolicy};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -20,6 +21,8 @@ pub struct Names {
     /// From a container's address to that of its slot.
     containers: BTreeMap<Ipv4Addr, Ipv4Addr>,
     projects: Projects,
+    /// The public hosts, which may be wildcards, each with its app.
+    routes: Vec<(String, AppKey)>,
     reach: Reach,
     /// Stands in for an unknown source while all apps are in the default tenant.
     unknown: Option<Caller>,
@@ -70,6 +73,8 @@ impl Names {
             names.apps.insert(key.clone(), app);
         }
 
+        names.routes =
+            table.rules.iter().filter_map(|it| Some((it.host.clone()?, it.to.app.clone()))).collect();
         for key in table.services.keys() {
             if let Some((app, internal)) = names.apps.get_mut(&key.app).zip(table.internal.get(&key.app)) {
                 let port = port_of(internal, key.process.as_str());
@@ -101,7 +106,7 @@ impl Names {
 
         let (last, rest) = labels.split_last()?;
         if *last != DOMAIN.as_bytes() {
-            return None;
+            return self.route_for_rehearsal(caller?, &labels).map(Found::Address);
         }
 
         // A label that is not UTF-8 cannot be one of our names.
@@ -127,6 +132,19 @@ impl Names {
             None if tenant.is_none() => None,
             None => Some(Found::Nothing),
         }
+    }
+
+    /// Leads a rehearsal from a public host of its tenant to that app's internal address, where the policy applies.
+    /// A balancer in front of the cluster would pass it for a visitor.
+    fn route_for_rehearsal(&self, caller: &Caller, labels: &[&[u8]]) -> Option<Ipv4Addr> {
+        if !caller.is_rehearsal {
+            return None;
+        }
+
+        let name = String::from_utf8(labels.join(&b'.')).ok()?;
+        let mut own = self.routes.iter().filter(|(_, app)| app.tenant == caller.tenant);
+        let (_, app) = own.find(|(host, _)| host_matches(Some(host), &name))?;
+        Some(self.apps.get(app)?.address)
     }
 
     /// Lists the caller under the address that it asks `from`. A member looks for its peers before the table has its

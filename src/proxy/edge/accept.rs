@@ -65,6 +65,10 @@ impl AcceptLoops {
 
 /// Spawns the task for an accepted connection.
 pub fn dispatch(worker: &Rc<Worker>, protocol: Protocol, stream: TcpStream, from: IpAddr) {
+    if crate::access::denies_public_client(worker, from) {
+        return stream::cut(&stream);
+    }
+
     let edge = worker.edge();
     let is_trusted = is_trusted_peer(worker, from);
     match protocol {

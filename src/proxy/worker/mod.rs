@@ -24,9 +24,9 @@ pub use gates::GateStage;
 use http::HeaderValue;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey};
 use nodectl_model::routes::RoutingTable;
-use nodectl_model::routes::policy::Callers;
+use nodectl_model::routes::policy::{BlockedCall, Callers};
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::rc::{Rc, Weak};
@@ -134,6 +134,8 @@ pub struct Worker {
     pub unrouted: Cell<u64>,
     /// Requests and connections that the network policy denied.
     pub denied: Cell<u64>,
+    /// The number of denials of each call.
+    pub blocked: RefCell<BTreeMap<BlockedCall, u64>>,
     /// Shared by all workers, and read once for each connection from a container.
     pub callers: watch::Receiver<Callers>,
     /// Wakes open TCP connections, which most tables do not concern.
@@ -346,6 +348,7 @@ impl Worker {
             budget: Cell::new(BUDGET_MAX),
             unrouted: Cell::new(0),
             denied: Cell::new(0),
+            blocked: RefCell::default(),
             callers,
             policy_changed: Notify::new(),
             hops: Hops::default(),
@@ -460,6 +463,7 @@ impl Worker {
             connections: self.connections.borrow().len() as u64,
             unrouted: self.unrouted.get(),
             denied: self.denied.get(),
+            blocked: self.blocked.borrow().clone(),
             suspected: self.hops.suspects(),
         }
     }

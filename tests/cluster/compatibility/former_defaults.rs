@@ -123,6 +123,10 @@ fn assert_edits_and_rollbacks_work(node: &Node) {
         node.ok(&["rollback", app]);
     }
     assert_eq!(wrong_pages(), Vec::<String>::new());
+
+    node.ok(&["exec", "store-staging", "--", "wget", "-qO", "/dev/null", "http://store.internal/"]);
+    let status = node.json(&["status", "store-staging"]).to_string();
+    assert!(status.contains("environment staging can reach production's"), "{status}");
 }
 
 /// The app, id and attempt of every instance.

@@ -6,6 +6,7 @@ mod dependencies;
 mod dependency_requests;
 mod directory;
 mod egress;
+mod environments;
 mod hosts;
 mod images;
 mod network;

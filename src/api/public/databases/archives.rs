@@ -92,7 +92,14 @@ impl Api {
 
     fn archiver(&self) -> Option<Archiver> {
         let (store, vault, api) = (self.store.clone(), self.vault.clone()?, Arc::new(self.clone()));
-        Some(Archiver { store, vault, runner: api.clone(), executors: api.clone(), databases: api })
+        Some(Archiver {
+            store,
+            vault,
+            usage: self.host.usage(),
+            runner: api.clone(),
+            executors: api.clone(),
+            databases: api,
+        })
     }
 
     /// Records a fork with one member, unless `new` is that fork already. Does not authorize.

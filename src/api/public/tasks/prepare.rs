@@ -18,6 +18,7 @@ use nodectl_model::database::Engine;
 use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, SecretName, TenantName};
 use nodectl_model::project::main_process;
 use nodectl_model::resources::Bytes;
+use nodectl_model::routes::policy::Caller;
 use nodectl_model::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
 use nodectl_model::{ClusterState, manifest};
@@ -212,8 +213,14 @@ impl Api {
         let app = AppName::new(&owner).ok().map(|app| AppKey { tenant: tenant.clone(), app });
         let preview =
             app.as_ref().map(|app| crate::public::forge::confinement(state, app)).transpose()?.flatten();
-        let depends_on = spec.environment.as_ref().map(|it| environments::check_build(state, &tenant, it));
-        let depends_on = depends_on.transpose()?;
+        let network = spec.environment.as_ref().map(|it| environments::check_build(state, &tenant, it));
+        let network = network.transpose()?;
+        let caller = if preview.is_some() || spec.is_plan {
+            Caller { is_isolated: true, ..Caller::of_tenant(tenant.clone()) }
+        } else {
+            environments::caller_of_build(state, &tenant, app.as_ref(), network.as_ref())
+        };
+        let depends_on = network.map(|network| network.depends_on);
         let mut options = dockerfile::Options {
             secrets: self.build_secrets(state, &scope, &spec, app.as_ref(), preview.as_ref())?,
             args: spec.args.clone(),
@@ -302,7 +309,7 @@ impl Api {
             options,
             revision: spec.revision,
             inputs,
-            is_isolated: preview.is_some() || spec.is_plan,
+            caller,
             note,
             mirror: None,
             keep_source: Box::new(move |mirror| sources.observe_mirror(mirror)),

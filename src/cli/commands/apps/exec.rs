@@ -53,7 +53,7 @@ pub struct ExecArguments {
     /// APP, APP/PROCESS or APP/PROCESS.N; leave it out with --app, or before -- for the app in ./nodectl.toml
     pub target: String,
     /// The command and its arguments
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, required_unless_present = "app", value_name = "CMD", value_hint = ValueHint::CommandWithArguments)]
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "CMD", value_hint = ValueHint::CommandWithArguments)]
     pub command: Vec<String>,
 }
 
@@ -233,6 +233,7 @@ async fn starts_with_command(args: &ExecArguments, client: &Client) -> anyhow::R
     }
 
     match parse_target(&args.target) {
+        Ok(_) if args.command.is_empty() => Ok(true),
         Ok(target) => Ok(!run_flags::is_app(&target.app, client).await?),
         Err(_) => Ok(true),
     }
@@ -242,6 +243,9 @@ async fn starts_with_command(args: &ExecArguments, client: &Client) -> anyhow::R
 fn target_and_command(args: &ExecArguments) -> Result<(Target, Vec<String>), Failure> {
     if let Some(app) = &args.app {
         return Ok((app.clone(), std::iter::once(&args.target).chain(&args.command).cloned().collect()));
+    }
+    if args.command.is_empty() {
+        return Err(Failure::usage("no command specified").hint(format!("nodectl exec {} sh", args.target)));
     }
     if let Some(flag) = args.command.first().filter(|word| word.starts_with('-')) {
         return Err(Failure::usage(format!("unknown option {flag}")));

@@ -5,7 +5,7 @@ use crate::client::login::Contexts;
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
 use crate::output::{Tone, plain, say, states};
-use crate::target::{choose_app, parse_app};
+use crate::target::{TargetArguments, choose_optional, parse_app};
 use nodectl_proto::v1::tenants_client::TenantsClient;
 use nodectl_proto::v1::{ListAppsRequest, ListTenantsRequest, WhoAmIRequest};
 
@@ -37,7 +37,12 @@ pub(super) async fn check(command: &[String], has_app: bool, client: &Client) ->
         return Ok(());
     }
 
-    let default = choose_app(None).ok().map(|chosen| chosen.target.app);
+    let default = choose_optional(&TargetArguments::default())?.map(|chosen| chosen.target.app);
+    for flag in flags(command, None, "--environment") {
+        if crate::target::app_of_environment(flag.value).is_ok_and(|it| Some(&it.app) != default.as_ref()) {
+            return Err(ambiguous("--environment", flag.value, "environment").into());
+        }
+    }
     for flag in flags(command, Some("-a"), "--app") {
         // A trailing name is refused even if no such app exists, since it may be mistyped.
         let may_be_mistyped = flag.is_trailing && !has_own_a_flag(command);

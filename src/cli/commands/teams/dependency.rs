@@ -4,9 +4,8 @@ use crate::client::{Channel, Client, request};
 use crate::commands::apps::secret::read_value_for;
 use crate::failure::{Failure, from_status, may_pass};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, plain, say, units};
-use crate::target::{MANIFEST, choose_app, parse_app};
+use crate::target::{choose_app, parse_app};
 use clap::{ArgGroup, Args, Subcommand, ValueHint};
-use nodectl_model::manifest;
 use nodectl_project::dotenv;
 use nodectl_proto::v1;
 use nodectl_proto::v1::dependencies_client::DependenciesClient;
@@ -179,14 +178,10 @@ impl Selection {
 
     /// An environment of ./nodectl.toml may give the app another name.
     fn consumer(&self) -> anyhow::Result<String> {
-        let app = self.own_app()?;
-        let Some(environment) = self.environment.as_deref().filter(|_| self.app.is_none()) else {
-            return Ok(app);
-        };
-
-        let text = crate::input::read_manifest(&crate::target::find_manifest())?;
-        let manifest = manifest::parse_environment(MANIFEST, &text, Some(environment));
-        Ok(manifest.map_err(Failure::of_manifest)?.app.to_string())
+        match (&self.app, &self.environment) {
+            (None, Some(environment)) => Ok(crate::target::app_of_environment(environment)?.app),
+            _ => self.own_app(),
+        }
     }
 
     fn scope(&self) -> String {

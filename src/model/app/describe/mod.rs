@@ -94,6 +94,14 @@ fn settings(spec: &AppSpec) -> Settings {
     if let Some(environment) = &spec.network.environment {
         settings.insert("environment".to_owned(), Setting::plain(environment.clone()));
     }
+    if let Some(confinement) = &spec.network.confinement {
+        let closed = match &confinement.production {
+            None => "every app of production",
+            Some(_) => "its own production app",
+        };
+        let text = format!("environment {} must name {closed}", confinement.environment);
+        settings.insert("confinement".to_owned(), Setting::plain(text));
+    }
     settings
 }
 

@@ -1,20 +1,19 @@
 //! Keeps the environments of a manifest apart where they share a tenant. Start at [`ClusterState::plan_environment`].
 //!
-//! Resources are compared by their descriptions, such as `database main`, which releases also record.
+//! This file decides which environment a release records. `confinement.rs` has the part of the tenant that it may
+//! reach, and `sharing.rs` compares its resources with production's.
 
-use super::config::{ConfigKey, Origin};
-use super::network::Dependency;
-use super::secret::build_secrets_key;
-use super::secret::database_url::database_in;
-use super::{App, AppSpec};
+mod confinement;
+mod sharing;
+
+pub use confinement::Confinement;
+
+use super::App;
 use crate::ClusterState;
-use crate::cluster::records::BUILD_SECRETS;
-use crate::ids::{AppKey, AppName, ConfigSetName, TenantName};
-use crate::manifest::inherited::{Inherited, Reference};
+use crate::ids::{AppKey, AppName, TenantName};
 use crate::manifest::{Manifest, ManifestError};
 use crate::routes::exposure::adds_restriction;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// The usual names of the production environment.
 pub const PRODUCTION_NAMES: [&str; 2] = ["production", "prod"];
@@ -65,8 +64,12 @@ pub struct Outcome {
     pub environment: Option<Environment>,
     /// Describes a change that needs consent: `environment production with staging`.
     pub replacement: Option<String>,
-    /// Each resource that the environment inherits, and that a production app of the tenant uses.
-    pub shared: Vec<ManifestError>,
+    /// Each inherited resource, with the error at its key if it turns out to be production's.
+    pub inherited_keys: Vec<(String, ManifestError)>,
+    /// The deploy adds a restriction to a route, which does not wait for a decision on what the app shares already.
+    pub adds_restriction: bool,
+    /// There is no manifest, so `environment` is the one that the app remembers.
+    pub is_remembered: bool,
 }
 
 impl ClusterState {
@@ -87,15 +90,23 @@ impl ClusterState {
         let replaced_name = context.renamed_apps.iter().find(|(_, app)| *app == key.app.as_str());
         let original = replaced_name.map_or(&manifest.variant.original, |(name, _)| name).clone();
         let production = production_apps(manifest, &original);
-        let inherited = self.inherited_resources(key, manifest, &context.variables);
-        let shared = self.shared_resources(key, manifest, &production, &inherited);
+        let inherited_keys = self.inherited_keys(key, manifest, &context.variables);
+        let active = self.app(key).and_then(|app| self.active_release(app));
+        let adds_restriction =
+            active.is_some_and(|it| adds_restriction(&it.spec.routes, &manifest.spec.routes));
 
         let is_adoption = |before: &str| before.is_empty() && is_production(&selected);
         let before = remembered.map(|it| it.name.as_str()).filter(|it| *it != selected && !is_adoption(it));
         let replacement = before.map(|before| describe_replacement(before, &selected));
-        let inherited = inherited.into_iter().map(|(resource, _)| resource).collect();
+        let inherited = inherited_keys.iter().map(|(resource, _)| resource.clone()).collect();
         let environment = Environment { name: selected, original, production, inherited };
-        Outcome { environment: Some(environment), replacement, shared }
+        Outcome {
+            environment: Some(environment),
+            replacement,
+            inherited_keys,
+            adds_restriction,
+            is_remembered: false,
+        }
     }
 
     /// The outcome of a deploy without a manifest, or of an edit.
@@ -104,52 +115,12 @@ impl ClusterState {
             Some(app) => self.environment_of(app).cloned(),
             None => Some(Environment::default()),
         };
-        Outcome { environment, ..Outcome::default() }
+        Outcome { environment, is_remembered: true, ..Outcome::default() }
     }
 
-    /// The warning for an environment that runs with resources of production, and has not chosen to.
-    pub fn environment_warning(&self, app: &App) -> Option<String> {
-        // A preview has only what its original allows it.
-        let spec = &self.active_release(app).filter(|release| !release.spec.network.is_isolated)?.spec;
-        let mut own = self.resources_of(app);
-        // These come with a database or a dependency.
-        for (_, secret) in
-            spec.secrets.iter().filter(|(name, _)| matches!(spec.origin(name), Origin::Dependency(_)))
-        {
-            own.remove(&format!("secret {}", secret.name));
-        }
-
-        let remembered = self.environment_of(app);
-        let candidates =
-            remembered.map_or_else(|| guess_production(&app.key.app), |it| it.production.clone());
-
-        for (production, used) in self.production_resources(&app.key.tenant, &candidates) {
-            let mut shared: Vec<String> = own.intersection(&used).cloned().collect();
-            shared.retain(|resource| remembered.is_none_or(|it| it.inherited.contains(resource)));
-            if !shared.is_empty() {
-                return Some(format!(
-                    "the app shares the {} with the production app {production}: in its [environment] table, \
-                     name its own, or the same to share it, and deploy",
-                    shared.join(", the ")
-                ));
-            }
-        }
-        None
-    }
-
-    /// The warnings for a deploy of production, about the environments that have inherited the resources of `spec`.
-    pub fn sharing_warnings(&self, key: &AppKey, spec: &AppSpec) -> Vec<String> {
-        let warn = |app: &Arc<App>| {
-            let is_its = |it: &&Environment| it.production.iter().any(|name| name == key.app.as_str());
-            let Environment { name, inherited, .. } = self.environment_of(app).filter(is_its)?;
-            let used = self.resources_in(key, spec);
-            let resource = inherited.iter().find(|it| used.contains(*it))?;
-            Some(format!(
-                "{} also uses the {resource}: in [environment.{name}], name its own or the same, and deploy it",
-                app.key.app
-            ))
-        };
-        self.apps_of(&key.tenant).filter_map(warn).collect()
+    /// The name of the environment that an app was deployed in. Empty for none, and for an outside service.
+    pub fn environment_name(&self, key: &AppKey) -> &str {
+        self.app(key).and_then(|app| self.environment_of(app)).map_or("", |environment| &environment.name)
     }
 
     fn environment_of(&self, app: &App) -> Option<&Environment> {
@@ -182,127 +153,6 @@ impl ClusterState {
         apps.retain(|_, apps| apps.len() == 1);
         apps.into_iter().map(|(original, apps)| (original.to_owned(), apps[0].to_string())).collect()
     }
-
-    fn shared_resources(
-        &self,
-        key: &AppKey,
-        manifest: &Manifest,
-        production: &[String],
-        inherited: &[(String, &Inherited)],
-    ) -> Vec<ManifestError> {
-        let production = self.production_resources(&key.tenant, production);
-        let name = &manifest.variant.environment;
-
-        // A new restriction does not wait for a decision on what the app shares already.
-        let is_restricted = |app: &&Arc<App>| {
-            self.active_release(app)
-                .is_some_and(|it| adds_restriction(&it.spec.routes, &manifest.spec.routes))
-        };
-        let kept = self.app(key).filter(is_restricted).map(|app| self.resources_of(app)).unwrap_or_default();
-
-        let mut errors = Vec::new();
-        for (resource, setting) in inherited.iter().filter(|(resource, _)| !kept.contains(resource)) {
-            let Some((app, _)) = production.iter().find(|(_, used)| used.contains(resource)) else {
-                continue;
-            };
-            let message = format!(
-                "environment {name} would share the {resource} with the production app {app}: in \
-                 [environment.{name}], set {0} to its own, or add {0} = {1} to share it",
-                setting.key, setting.value
-            );
-            errors.push(manifest.inherited_error(setting, message));
-        }
-        errors.sort_by_key(|error| error.line);
-        errors
-    }
-
-    /// The resources that the app would get from top-level keys.
-    fn inherited_resources<'a>(
-        &self,
-        key: &AppKey,
-        manifest: &'a Manifest,
-        flags: &[String],
-    ) -> Vec<(String, &'a Inherited)> {
-        let spec = &manifest.spec;
-        let own = self.config(&ConfigKey::of_app(key));
-        let is_set_on_app = |name: &str| {
-            flags.iter().any(|flag| flag == name)
-                || own.is_some_and(|it| it.values.contains_key(name) || it.secrets.contains_key(name))
-        };
-        let is_overridden = |name: &str| {
-            is_set_on_app(name) || spec.env.contains_key(name) || spec.secrets.contains_key(name)
-        };
-
-        let mut resources = Vec::new();
-        for setting in &manifest.variant.inherited {
-            let mut add = |resource: String| resources.push((resource, setting));
-            match &setting.reference {
-                _ if setting.key.strip_prefix("env.").is_some_and(is_set_on_app) => {}
-                Reference::Database(name) => add(format!("database {name}")),
-                Reference::Secret(name) => add(format!("secret {name}")),
-                Reference::Dependencies => {
-                    spec.network.depends_on.iter().for_each(|it| add(self.describe_dependency(key, it)));
-                }
-                Reference::ConfigSet(name) => {
-                    let set = ConfigSetName::new(name).ok();
-                    let Some(set) = set.and_then(|set| self.config(&ConfigKey::of_set(&key.tenant, &set)))
-                    else {
-                        continue;
-                    };
-                    databases_in(set.values.iter().filter(|(name, _)| !is_overridden(name)))
-                        .for_each(&mut add);
-                    for (_, secret) in set.secrets.iter().filter(|(name, _)| !is_overridden(name)) {
-                        add(format!("secret {}", secret.name));
-                    }
-                }
-            }
-        }
-        resources
-    }
-
-    /// The apps with these names that exist as production, each with its resources.
-    fn production_resources(
-        &self,
-        tenant: &TenantName,
-        names: &[String],
-    ) -> Vec<(&AppName, BTreeSet<String>)> {
-        let key = |name: &String| Some(AppKey { tenant: tenant.clone(), app: AppName::new(name).ok()? });
-        let apps = names.iter().filter_map(|name| self.app(&key(name)?));
-        let apps = apps.filter(|app| self.environment_of(app).is_none_or(|it| !is_test(&it.name)));
-        apps.map(|app| (&app.key.app, self.resources_of(app))).collect()
-    }
-
-    fn resources_of(&self, app: &App) -> BTreeSet<String> {
-        let of_build = self.readable(&BUILD_SECRETS, &build_secrets_key(&app.key)).unwrap_or_default();
-        let mut resources: BTreeSet<String> = of_build.iter().map(|name| format!("secret {name}")).collect();
-        for release in self.current_releases(app) {
-            resources.extend(self.resources_in(&app.key, &release.spec));
-        }
-        resources
-    }
-
-    fn resources_in(&self, key: &AppKey, spec: &AppSpec) -> BTreeSet<String> {
-        let network = &spec.network;
-        let secrets = spec.secret_references().map(|it| &it.name).chain(network.published_secrets.values());
-        let variables = spec.env.iter().chain(spec.all_processes().flat_map(|process| &process.env));
-
-        let mut resources: BTreeSet<String> = secrets.map(|name| format!("secret {name}")).collect();
-        resources.extend(network.attached.values().map(|name| format!("database {name}")));
-        resources.extend(network.depends_on.iter().map(|it| self.describe_dependency(key, it)));
-        resources.extend(databases_in(variables));
-        resources
-    }
-
-    fn describe_dependency(&self, user: &AppKey, dependency: &Dependency) -> String {
-        let key = dependency.key(&user.tenant);
-        if key.tenant != user.tenant {
-            format!("dependency {dependency}")
-        } else if self.database(&key).is_some() {
-            format!("database {}", key.app)
-        } else {
-            format!("dependency {}", key.app)
-        }
-    }
 }
 
 fn without_selection(remembered: Option<&Environment>, manifest: &Manifest, context: &Context) -> Outcome {
@@ -312,12 +162,13 @@ fn without_selection(remembered: Option<&Environment>, manifest: &Manifest, cont
 
     // A manifest without the app's table, such as an exported one, says nothing about its environment.
     let environment = match named {
-        Some(kept) if replacement.is_none() && context.name.is_empty() => {
+        // Without an original, it was only applied along with that environment, and may be shared.
+        Some(kept) if replacement.is_none() && context.name.is_empty() && !kept.original.is_empty() => {
             Environment { inherited: Vec::new(), ..kept.clone() }
         }
         _ => Environment { name: context.name.clone(), ..Environment::default() },
     };
-    Outcome { environment: Some(environment), replacement, shared: Vec::new() }
+    Outcome { environment: Some(environment), replacement, ..Outcome::default() }
 }
 
 /// The names of the other apps in the manifest that may be production.
@@ -336,22 +187,6 @@ fn production_apps(manifest: &Manifest, original: &str) -> Vec<String> {
     names.into_iter().map(str::to_owned).collect()
 }
 
-/// The names that production may have, for an app such as `shop-staging` that remembers no environment.
-fn guess_production(app: &AppName) -> Vec<String> {
-    if !is_test(app.as_str()) {
-        return Vec::new();
-    }
-    let words: Vec<&str> = app.as_str().split('-').filter(|word| !TEST_WORDS.contains(word)).collect();
-    let stem = words.join("-");
-    PRODUCTION_NAMES.iter().map(|name| format!("{stem}-{name}")).chain([stem.clone()]).collect()
-}
-
-fn databases_in<'a>(
-    variables: impl Iterator<Item = (&'a String, &'a String)>,
-) -> impl Iterator<Item = String> {
-    variables.filter_map(|(name, value)| Some(format!("database {}", database_in(name, value)?)))
-}
-
 fn describe_replacement(before: &str, after: &str) -> String {
     let describe = |name: &str| match name {
         "" => "the settings without an environment".to_owned(),
@@ -360,7 +195,8 @@ fn describe_replacement(before: &str, after: &str) -> String {
     format!("{} with {}", describe(before), describe(after))
 }
 
-fn is_production(name: &str) -> bool {
+/// Whether this is a usual name of the production environment.
+pub fn is_production(name: &str) -> bool {
     PRODUCTION_NAMES.contains(&name)
 }
 

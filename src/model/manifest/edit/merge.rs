@@ -249,6 +249,7 @@ fn read(manifest: Keyed, like: &AppSpec, image: Image<'_>) -> Result<AppSpec, Er
     spec.images.clone_from(&like.images);
     spec.provenance.clone_from(&like.provenance);
     spec.network.environment.clone_from(&like.network.environment);
+    spec.network.confinement.clone_from(&like.network.confinement);
     Ok(spec)
 }
 

@@ -140,6 +140,7 @@ fn deploy(policy: &DeployPolicy) -> Table {
     table.put_unless("auto_revert", policy.auto_revert, usual.auto_revert);
     table.put_some("watch", policy.watch);
     table.put_unless("rehearse", policy.rehearse, usual.rehearse);
+    table.put_filled("rehearsal_depends_on", Value::texts(&policy.rehearsal_depends_on));
     table.put_unless("auto_promote", policy.auto_promote, usual.auto_promote);
     table.put_filled("canary", policy.canary.as_ref().map(canary).unwrap_or_default());
     table

@@ -1,4 +1,4 @@
-//! The databases, dependencies and secrets that an environment takes from the top level of its manifest.
+//! The databases, dependencies, mounts and secrets that an environment takes from the top level of its manifest.
 //!
 //! `app::environment` compares them with production's.
 
@@ -43,6 +43,10 @@ pub enum Reference {
     Database(String),
     /// All of `depends_on`.
     Dependencies,
+    /// All of `rehearsal_depends_on`.
+    RehearsalDependencies,
+    /// All `volumes` of a process, or of the jobs.
+    Mounts(Option<String>),
     Secret(String),
     ConfigSet(String),
 }
@@ -103,6 +107,9 @@ impl Walk<'_, '_> {
 fn references(path: &[&str], value: &DeValue<'_>) -> Vec<Reference> {
     match (path, value) {
         (["depends_on"], _) => vec![Reference::Dependencies],
+        (["deploy", "rehearsal_depends_on"], _) => vec![Reference::RehearsalDependencies],
+        (["process", name, "volumes"], _) => vec![Reference::Mounts(Some((*name).to_owned()))],
+        (["job", "volumes"], _) => vec![Reference::Mounts(None)],
         (_, DeValue::Array(items)) => {
             items.iter().flat_map(|item| references(path, item.get_ref())).collect()
         }

@@ -46,6 +46,17 @@ impl ClusterState {
         (verdict.is_ok(), lines)
     }
 
+    /// Describes a call of `app` that a proxy has blocked. `None` if its newest release may make that call.
+    pub fn explain_blocked_call(&self, app: &App, callee: &AppKey) -> Option<String> {
+        let spec = &self.current_releases(app).next()?.spec.network;
+        let denial = self.check_connection(&app.key, spec, callee).err()?;
+        let name = relative_name(callee, &app.key.tenant);
+        Some(format!(
+            "its call to {name} was blocked: {}",
+            self.explain_denial(&denial, spec.environment.as_deref())
+        ))
+    }
+
     /// Describes the app's denied or missing dependencies and its egress limit. Empty for most apps.
     pub fn explain_network(&self, app: &App) -> Vec<String> {
         let mut lines = Vec::new();
@@ -103,7 +114,13 @@ impl ClusterState {
             Some(source) => format!("tenant {} allows connections from {source}", callee.tenant),
             None => "both are in the same tenant".into(),
         };
-        if policy.declared_only { format!("{reason}, and {caller} lists it in depends_on") } else { reason }
+        let is_shared =
+            spec.confinement.as_ref().is_some_and(|it| it.excludes(&callee.app, &policy.environment));
+        if policy.declared_only || (is_shared && caller.tenant == callee.tenant) {
+            format!("{reason}, and {caller} lists it in depends_on")
+        } else {
+            reason
+        }
     }
 
     fn describe_address(&self, caller: &AppKey, callee: &AppKey) -> String {

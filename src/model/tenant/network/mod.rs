@@ -69,6 +69,16 @@ impl fmt::Display for Denial {
                 "{caller} is a preview; allow {name} with `nodectl git repo add --preview-dependency {name}`, \
                  and add it to depends_on"
             ),
+            Refusal::Rehearsal => write!(
+                f,
+                "to let it call production's {name}, add \"{name}\" to \
+                 rehearsal_depends_on in [deploy]"
+            ),
+            Refusal::Production => write!(
+                f,
+                "{name} belongs to production; to share it, add \"{name}\" to depends_on in the [environment] \
+                 table of {caller}, and deploy it"
+            ),
             Refusal::NotDeclared => write!(
                 f,
                 "{name} accepts only declared callers; add \"{name}\" to depends_on in the manifest of \
@@ -93,6 +103,8 @@ pub fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
         tenant: app.tenant.clone(),
         app: Some(app.app.clone()),
         is_isolated: spec.is_isolated,
+        is_rehearsal: spec.is_rehearsal,
+        confinement: spec.confinement.clone(),
         depends_on,
         project: spec.project.as_ref().map(|project| project.name.clone()),
         instance: None,
@@ -101,6 +113,11 @@ pub fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
 }
 
 impl ClusterState {
+    /// Whether the policy allows a connection from a release of `caller`.
+    pub fn may_connect(&self, caller: &AppKey, caller_spec: &NetworkSpec, callee: &AppKey) -> bool {
+        self.check_connection(caller, caller_spec, callee).is_ok()
+    }
+
     /// Checks the policy for a connection from a release of `caller`. `callee` need not exist.
     pub(crate) fn check_connection(
         &self,
@@ -146,6 +163,7 @@ impl ClusterState {
             declared_only: releases.any(|release| release.spec.network.declared_callers_only)
                 || self.network_options(&key.tenant).declared_callers_only,
             allowed: allowances.filter_map(|(source, _)| source.parse().ok()).collect(),
+            environment: self.environment_name(key).to_owned(),
         }
     }
 

@@ -5,8 +5,10 @@ use crate::metrics::machine;
 use nodectl_agent::containers;
 use nodectl_model::ids::{InstanceId, ProcessKey};
 use nodectl_model::routes::account::Account;
+use nodectl_model::routes::policy::BlockedCall;
 use nodectl_proto::v1;
 use nodectl_proxy::{Accounts, Supervisor, UnroutedHosts};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,6 +25,8 @@ pub(super) struct Sampler {
     /// `None` before the first sample: an adopted proxy's earlier requests are not recent.
     previous: Option<(Accounts, UnroutedHosts)>,
     readings: Readings,
+    /// The proxy's counts of blocked calls at the last sample.
+    blocked: Option<BTreeMap<BlockedCall, u64>>,
 }
 
 impl Sampler {
@@ -36,6 +40,7 @@ impl Sampler {
             data_dir,
             previous: None,
             readings: Readings::default(),
+            blocked: None,
         }
     }
 
@@ -78,7 +83,17 @@ impl Sampler {
             self.previous = Some((accounts, hosts));
         }
 
-        Ok(v1::UsageReport { clock_ms, has_proxy: stats.is_some(), instances, traffic, machine, unrouted })
+        let has_proxy = stats.is_some();
+        let blocked = stats.map(|stats| self.newly_blocked(stats.blocked)).unwrap_or_default();
+        Ok(v1::UsageReport { clock_ms, has_proxy, instances, traffic, machine, unrouted, blocked })
+    }
+
+    fn newly_blocked(&mut self, current: BTreeMap<BlockedCall, u64>) -> Vec<v1::BlockedCall> {
+        let previous = self.blocked.as_ref().unwrap_or(&current);
+        let changed = current.iter().filter(|(call, count)| previous.get(call) != Some(count));
+        let calls = changed.map(|(call, _)| call.into()).collect();
+        self.blocked = Some(current);
+        calls
     }
 }
 

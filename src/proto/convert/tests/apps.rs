@@ -267,6 +267,11 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
                 auto_revert,
                 watch,
                 rehearse: watch.is_some(),
+                rehearsal_depends_on: Vec::from_iter(watch.map(|_| {
+                    nodectl_model::app::network::Dependency::local(
+                        nodectl_model::ids::AppName::new("search").unwrap(),
+                    )
+                })),
                 auto_promote,
                 canary,
             }

@@ -277,6 +277,8 @@ pub struct Stats {
     pub suspected: Vec<Vec<u8>>,
     #[prost(uint64, tag = "7")]
     pub denied: u64,
+    #[prost(message, repeated, tag = "1310")]
+    pub blocked: Vec<BlockedCall>,
     #[prost(message, repeated, tag = "640")]
     pub long_responses: Vec<LongResponse>,
     #[prost(message, repeated, tag = "830")]
@@ -288,6 +290,19 @@ pub struct Stats {
     /// All workers have dozed since the previous reply.
     #[prost(bool, tag = "1400")]
     pub is_unchanged: bool,
+}
+
+/// `routes::policy::BlockedCall`, with the number of its denials.
+#[derive(Clone, PartialEq, Message)]
+pub struct BlockedCall {
+    #[prost(message, required, tag = "1")]
+    pub caller: App,
+    #[prost(bool, tag = "2")]
+    pub is_rehearsal: bool,
+    #[prost(message, optional, tag = "3")]
+    pub callee: Option<App>,
+    #[prost(uint64, tag = "4")]
+    pub count: u64,
 }
 
 /// `routes::counted::Unanswered` of one instance.

@@ -68,7 +68,10 @@ fn the_routing_table_follows_groups_options_and_allowances() {
     assert_eq!(inspect(&world, "shop").egress, only("198.51.100.1/32"));
     let db = inspect(&world, "db");
     assert_eq!(db.egress, only("198.51.100.1/32"));
-    assert_eq!(db.callers, CallerPolicy { declared_only: true, allowed: [source.clone()].into() });
+    assert_eq!(
+        db.callers,
+        CallerPolicy { declared_only: true, allowed: [source.clone()].into(), environment: String::new() }
+    );
     assert_eq!(world.state.network_settings_of(&source.tenant), ["network/default/allow/db/billing/api"]);
     assert_eq!(world.state.network_settings_of(&default_tenant()).len(), 4);
 

@@ -74,6 +74,64 @@ fn database_is_forked_rehearsed_and_restored_after_its_removal() {
     });
 }
 
+/// A relay that stands for a connection pool.
+const POOL: &str = "
+    app = 'pool'
+    image = 'shop:1'
+    process.relay = { port = 6432, memory = '32MB', init = true, command = 'exec nc -ll -p 6432 -e nc main.internal 5432' }
+    tcp = [{ process = 'relay', port = 6432 }]
+";
+
+/// Each step records its name in the output if it gets through.
+const EVERY_WAY: &str = r#"
+    psql "$POOL_URL" -c 'delete from rows' && echo REACHED pool
+    timeout 5 wget -qO- http://shop.internal/ && echo REACHED own-app
+    timeout 5 wget -qO- http://search.test/ && echo REACHED public-host
+    for node in 1 2; do timeout 5 wget -qO- --header 'Host: search.test' http://10.77.0.$node/ && echo REACHED node; done
+    timeout 5 wget -qO /dev/null http://granted.internal/ && echo GRANTED
+    nc -w 5 10.77.0.254 7000 && echo OUTSIDE
+    exit 1
+"#;
+
+#[test]
+fn rehearsal_reaches_only_its_forks_its_grants_and_the_outside() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let outside = std::net::TcpListener::bind("10.77.0.254:7000").expect("bound");
+        std::thread::spawn(move || outside.incoming().for_each(drop));
+        let host = lab.init("");
+        create(&host, &image);
+        let _second = lab.join(2, &host, "");
+
+        let web = "image = 'shop:1'\nprocess.web = { port = 8080, memory = '32MB' }";
+        let search = format!("app = 'search'\n{web}\nroute = [{{ host = 'search.test' }}]");
+        for manifest in [POOL, &search, &format!("app = 'granted'\n{web}"), &format!("app = 'shop'\n{web}")] {
+            fs::write(lab.path("app.toml"), manifest).expect("written");
+            host.ok("deploy -f app.toml");
+        }
+        let url = host.ok("db url main").trim().replace("main.internal:5432", "pool.internal:6432");
+        fs::write(lab.path("url"), url).expect("written");
+        host.ok("secret set pool-url < url");
+
+        let manifest = format!(
+            "app = 'shop'\nimage = '{TAG}'\ndatabases = ['main']\ndepends_on = ['pool', 'search']\n\
+             env.POOL_URL = {{ secret = 'pool-url' }}\nprocess.idle = {{ command = ['sleep', '600'], memory = '32MB' }}\n\
+             [deploy]\nrehearse = true\nrehearsal_depends_on = ['granted']\n\
+             release_command = ['sh', '-c', '''{EVERY_WAY}''']"
+        );
+        fs::write(lab.path("shop.toml"), manifest).expect("written");
+        let output = host.fails("deploy -f shop.toml");
+        // The plan before it shows the script.
+        let (_, failure) = output.split_once("error: ").expect("an error");
+
+        assert_eq!(query(&host, "main", ROWS), "1");
+        assert!(!failure.contains("REACHED"), "{failure}");
+        for wanted in ["GRANTED", "OUTSIDE", "call to pool was blocked", "call to search was blocked"] {
+            assert_contains(failure, wanted);
+        }
+    });
+}
+
 #[test]
 fn hole_in_the_archive_is_reported_and_never_restored_past_unasked() {
     let Some(image) = postgres_image::archive() else { return };

@@ -302,6 +302,7 @@ impl Api {
         if !request.environment.is_empty() && state.has_requested_dependency(app, &spec) {
             spec.network.environment = Some(request.environment.clone());
         }
+        environments::confine(state, app, &mut spec, input, current.map(|release| &*release.spec));
         state.resolve_shared_volumes(app, &mut spec)?;
         let changed = if input.changes_only_settings { current } else { None };
         state.settle_task_volumes(&mut spec, changed.map(|release| &**release));
@@ -412,6 +413,7 @@ fn proposed_spec(
         environment: input.environment.environment.clone(),
         is_port_assumed: is_new && !input.source.declares_port(&input.image.facts(), spec),
         tasks_mount_volumes: input.declared.metadata.tasks_mount_volumes,
+        isolates_rehearsal: input.declared.metadata.isolates_rehearsal,
         job_processes: input.declared.metadata.job_processes.clone(),
         ..Metadata::default()
     };

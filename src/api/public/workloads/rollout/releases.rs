@@ -38,7 +38,8 @@ impl Api {
         let mut releases: Vec<v1::ReleaseView> =
             state.releases_of(&app.key).map(|release| view(&state, app, release)).collect();
         releases.reverse();
-        Ok(v1::ReleasesReply { app: app.key.to_string(), releases })
+        let environment = Some(state.environment_name(&app.key).to_owned());
+        Ok(v1::ReleasesReply { app: app.key.to_string(), releases, environment })
     }
 
     pub(crate) async fn roll_back(&self, request: v1::RollbackRequest) -> Result<v1::DeployReply, Fault> {

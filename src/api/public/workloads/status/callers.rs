@@ -62,5 +62,7 @@ fn is_undeclared_caller(state: &ClusterState, name: &AppName, callee: &AppKey, s
 
     let caller = caller_of(&key, &release.spec.network);
     let shares_project = caller.project.is_some() && caller.project.as_ref() == spec.project_name();
-    !caller.is_isolated && !caller.depends_on.contains(callee) && !shares_project
+    state.may_connect(&key, &release.spec.network, callee)
+        && !caller.depends_on.contains(callee)
+        && !shares_project
 }

@@ -67,6 +67,8 @@ impl Query {
                 .warnings
                 .extend(last.and_then(|deployment| kills::warning(view, &app.key, deployment.started_at)));
             status.warnings.extend(view.state.environment_warning(app));
+            status.warnings.extend(view.state.confinement_warning(app));
+            status.warnings.extend(view.state.rehearsal_warning(app));
             status.warnings.extend(super::callers::warning(&view.state, app, self.api.store.now()));
             status.warnings.extend(crate::public::workloads::rollout::redeploy::outdated_secrets_warning(
                 &view.state,

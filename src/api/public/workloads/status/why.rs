@@ -9,6 +9,7 @@ use nodectl_model::app::Deployment;
 use nodectl_model::ids::{AppKey, InstanceId, ProcessKey, TenantName};
 use nodectl_model::reason::LOG_SEPARATOR;
 use nodectl_model::syntax::target::Target;
+use nodectl_model::time::Timestamp;
 use nodectl_scheduler::explain::{Finding, Subject, scheduling, why};
 
 impl Api {
@@ -23,6 +24,7 @@ impl Api {
         lines.extend(crate::public::jobs::explain(&view.state, &subject, self.store.now()));
         if let Subject::App(key) = &subject {
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_network(app)));
+            lines.extend(self.explain_blocked_calls(&view.state, key));
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_stacks(app)));
             lines.extend(nodectl_scheduler::split::warning(&view.state, key));
             lines.extend(view.state.app(key).and_then(|app| self.explain_recent_problems(app)));
@@ -67,6 +69,14 @@ impl Api {
             findings.rejections(app).map(|text| format!("{text}; see `nodectl why {key} --since 1h`"));
         let maintenance = crate::public::controls::maintenance::describe(state, app);
         maintenance.into_iter().chain(failures).chain(rejections).collect()
+    }
+
+    /// The calls of the last hour that the network policy has denied, and still would.
+    fn explain_blocked_calls(&self, state: &ClusterState, key: &AppKey) -> Vec<String> {
+        let Some(app) = state.app(key) else { return Vec::new() };
+        let calls = self.host.usage().blocked_calls(key, Timestamp::default());
+        let callees = calls.into_iter().filter(|call| !call.is_rehearsal).filter_map(|call| call.callee);
+        callees.filter_map(|callee| state.explain_blocked_call(app, &callee)).collect()
     }
 
     /// The app's missing certificates and closed ports.

@@ -96,7 +96,10 @@ impl Manifest {
 }
 
 /// Each dependency with its line.
-fn read_dependencies(field: &Field<'_>, app: Option<&AppName>) -> BTreeMap<Dependency, usize> {
+pub(in crate::manifest::parser) fn read_dependencies(
+    field: &Field<'_>,
+    app: Option<&AppName>,
+) -> BTreeMap<Dependency, usize> {
     let mut lines = BTreeMap::<Dependency, usize>::new();
     let entries = field.elements();
     if entries.len() > DEPENDENCIES_MAX {

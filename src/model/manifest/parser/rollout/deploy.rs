@@ -3,6 +3,7 @@
 use super::canary;
 use crate::app::canary::Canary;
 use crate::app::{DeployPolicy, Share, Strategy};
+use crate::manifest::parser::networking::network::read_dependencies;
 use crate::manifest::parser::process::duration;
 use crate::manifest::parser::reader::{Field, Keys, Section};
 use crate::syntax::quantity::{Span, parse_percent};
@@ -20,6 +21,7 @@ pub(crate) const DEPLOY_KEYS: Keys = Keys {
         "canary",
         "release_command",
         "rehearse",
+        "rehearsal_depends_on",
     ],
     later: &["groups", "gates", "bluegreen", "pause", "zones"],
     elsewhere: &[(&["weight", "judge", "min_requests", "sticky"], "canary = { … }")],
@@ -69,6 +71,12 @@ pub(in crate::manifest::parser) fn read(section: &Section<'_>) -> (DeployPolicy,
     }
 
     policy.rehearse = section.get("rehearse").and_then(|field| field.boolean()).unwrap_or(false);
+    if let Some(field) = section.get("rehearsal_depends_on") {
+        policy.rehearsal_depends_on = read_dependencies(&field, None).into_keys().collect();
+        if !policy.rehearse {
+            field.fail("requires rehearse = true: set that, or remove it");
+        }
+    }
 
     if let Some(field) = section.get("auto_promote") {
         policy.auto_promote = field.boolean().unwrap_or(policy.auto_promote);

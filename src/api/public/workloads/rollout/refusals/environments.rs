@@ -3,14 +3,19 @@
 use crate::public::edits::keep::SpecFrom;
 use crate::public::forge::confinement;
 use crate::public::workloads::rollout::deploy_source::{By, DeploySource};
+use crate::public::workloads::rollout::prepare::Input;
 use crate::public::workloads::rollout::rules::{self, safety::replaced_environment};
 use crate::{Fault, auth};
 use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
 use nodectl_model::app::environment::{Context, Outcome};
-use nodectl_model::app::network::Dependency;
+use nodectl_model::app::network::NetworkSpec;
+use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::manifest::{self, Manifest};
+use nodectl_model::routes::policy::Caller;
 use nodectl_proto::v1;
+use std::sync::Arc;
 
 /// Points the source's dependencies at its environment, and decides what the release records.
 pub(in crate::public::workloads) fn select(
@@ -27,13 +32,13 @@ pub(in crate::public::workloads) fn select(
     }
 }
 
-/// Checks the deploy that follows a build, and returns its dependencies. A build may migrate, so this does not rely
-/// on its client to have planned.
+/// Checks the deploy that follows a build, and returns its network. A build may migrate, so this does not rely on its
+/// client to have planned.
 pub(crate) fn check_build(
     state: &ClusterState,
     tenant: &TenantName,
     given: &v1::BuildEnvironment,
-) -> Result<Vec<Dependency>, Fault> {
+) -> Result<NetworkSpec, Fault> {
     let source = given.manifest.clone().unwrap_or_default();
     let name = Some(given.name.as_str()).filter(|name| !name.is_empty());
     let mut manifest =
@@ -42,13 +47,65 @@ pub(crate) fn check_build(
     auth::check_app(&key)?;
 
     let outcome = plan(state, &key, &mut manifest, context(given.context.clone(), given.variables.clone()))?;
-    if !outcome.shared.is_empty() {
-        return Err(Fault::Manifest(outcome.shared));
-    }
+    // The app's own variables are not merged yet, so only the deploy can judge the variables.
+    let mut refusals = state.check_sharing(&key, &manifest.spec, &outcome);
+    refusals.retain(|finding| finding.place.is_some());
+    rules::admit(&refusals, &[])?;
     if !given.replace {
         rules::admit(replaced_environment::find(&key, &outcome).as_slice(), &[])?;
     }
-    Ok(manifest.spec.network.depends_on)
+
+    let confinement = outcome.environment.and_then(|environment| state.confinement_for(&key, &environment));
+    Ok(NetworkSpec { confinement, ..manifest.spec.network })
+}
+
+/// The identity of a build's steps. `network` is that of the manifest, if the build came with one.
+pub(crate) fn caller_of_build(
+    state: &ClusterState,
+    tenant: &TenantName,
+    app: Option<&AppKey>,
+    network: Option<&NetworkSpec>,
+) -> Caller {
+    let mut caller = Caller::of_tenant(tenant.clone());
+    let running =
+        app.and_then(|app| state.base_release(state.app(app)?)).map(|release| &release.spec.network);
+    let Some(network) = network.or(running).filter(|network| network.confinement.is_some()) else {
+        return caller;
+    };
+
+    let attached = running.into_iter().flat_map(|running| running.attached.values());
+    let databases = network.databases.iter().map(|entry| &entry.database).chain(attached);
+    let named = databases.map(|name| AppKey { tenant: tenant.clone(), app: name.clone() });
+    let named = named.chain(network.depends_on.iter().map(|dependency| dependency.key(tenant)));
+
+    // No build reaches an app that accepts only declared callers.
+    caller.depends_on =
+        named.filter(|key| key.tenant == *tenant && !state.accepts_only_declared_callers(key)).collect();
+    caller.confinement.clone_from(&network.confinement);
+    caller
+}
+
+/// Limits what a new release reaches. A change of settings keeps the limits of `base`, and so is never held up by them.
+pub(in crate::public::workloads) fn confine(
+    state: &ClusterState,
+    key: &AppKey,
+    spec: &mut AppSpec,
+    input: &Input,
+    base: Option<&AppSpec>,
+) {
+    let Outcome { environment, adds_restriction, replacement, .. } = &input.environment;
+    let wanted = environment.as_ref().and_then(|environment| state.confinement_for(key, environment));
+    let is_postponed = *adds_restriction && wanted.is_some() && replacement.is_none();
+    spec.network.confinement = if input.changes_only_settings || is_postponed {
+        base.and_then(|base| base.network.confinement.clone())
+    } else {
+        wanted
+    };
+
+    let has_open_rehearsal = |base: &AppSpec| base.deploy.rehearse && !base.metadata.isolates_rehearsal;
+    let stays_open = input.changes_only_settings && base.is_some_and(has_open_rehearsal);
+    Arc::make_mut(&mut spec.metadata).isolates_rehearsal =
+        spec.deploy.rehearse && state.feature_level >= LEVEL_9 && !stays_open;
 }
 
 pub(crate) fn context_of(request: &v1::DeployRequest) -> Context {

@@ -25,6 +25,7 @@ pub(crate) mod notices {
     pub mod hidden_variables;
     pub mod kept_edits;
     pub mod killed;
+    pub mod rehearsal_reach;
     pub mod removed_processes;
     pub mod reverted;
     pub mod task_entrypoint;
@@ -52,6 +53,7 @@ mod routes {
 }
 pub(crate) mod safety {
     pub mod capacity;
+    pub mod confined_environment;
     pub mod instance_counts;
     pub mod platform;
     pub mod preview_limits;
@@ -111,6 +113,8 @@ const RULES: &[Rule] = &[
     of_release("opened-volume", WITH_SOURCE, data::opened_volumes::check),
     of_release(code::FORMER_NAME, &[Deploy], data::former_name::check).passing(),
     of_source(code::REPLACED_ENVIRONMENT, &[Deploy], safety::replaced_environment::check).passing(),
+    of_release("confined-environment", &[Deploy], safety::confined_environment::check).passing(),
+    of_release("rehearsal-reach", &[Deploy], notices::rehearsal_reach::check),
     of_source("not-sticky", WITH_SOURCE, routes::sticky::check).with_image(),
     of_source(code::UNDONE_EDIT, WITH_SOURCE, notices::undone_edits::check),
     of_source("kept-edit", WITH_SOURCE, notices::kept_edits::check),

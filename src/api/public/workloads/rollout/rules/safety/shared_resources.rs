@@ -1,4 +1,4 @@
-//! Refuses an environment that inherits a resource of production, and warns production of those that have.
+//! Refuses an environment that has a resource of production without naming it, and warns production of those that do.
 
 use crate::public::workloads::rollout::prepare::Input;
 use crate::public::workloads::rollout::rules::Candidate;
@@ -6,7 +6,10 @@ use nodectl_model::finding::Finding;
 
 pub(crate) fn check(candidate: &Candidate<'_>, input: &Input) -> Vec<Finding> {
     let Candidate { state, key, spec, .. } = *candidate;
-    let refusals = input.environment.shared.iter().map(|error| input.refusal_at(key, error.clone()));
-    let warnings = state.sharing_warnings(key, spec).into_iter().map(|text| Finding::warning(key, text));
-    refusals.chain(warnings).collect()
+    let mut findings = Vec::new();
+    if !input.changes_only_settings {
+        findings = state.check_sharing(key, spec, &input.environment);
+    }
+    findings.extend(state.sharing_warnings(key, spec).into_iter().map(|text| Finding::warning(key, text)));
+    findings
 }
