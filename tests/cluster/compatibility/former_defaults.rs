@@ -50,7 +50,7 @@ const STORE: &str = "
 /// The host, path and status of each request that is repeated during the upgrade.
 const PAGES: [(&str, &str, u16); 9] = [
     ("shop.localhost", "/", 200),
-    ("notes.localhost", "/note", 200),
+    ("notes.localhost", "/data/note", 200),
     ("uploads.localhost", "/", 200),
     ("admin.example.com", "/", 403),
     ("admin.example.com", "/cgi-bin/who", 200),
@@ -93,7 +93,7 @@ fn deploy_apps(node: &Node, directory: &Path, postgres: &Path) {
     let config = serde_json::json!({
         "Env": ["PATH=/bin"],
         "Cmd": ["httpd", "-f", "-p", "8080", "-h", "/www"],
-        "Volumes": { "/www": {} },
+        "Volumes": { "/www/data": {} },
         "StopSignal": "SIGKILL",
     });
     for archive in [&image::busybox_with_config(directory, "notes:1", &config), postgres] {
@@ -109,7 +109,7 @@ fn deploy_apps(node: &Node, directory: &Path, postgres: &Path) {
         node.ok(&["deploy", "-f", path.to_str().unwrap()]);
     }
     node.ok(&["deploy", "-f", directory.join("store.toml").to_str().unwrap(), "--environment", "staging"]);
-    node.ok(&["exec", "notes", "--", "sh", "-c", "echo kept > /www/note"]);
+    node.ok(&["exec", "notes", "--", "sh", "-c", "echo kept > /www/data/note"]);
 
     let site = directory.join("site");
     fs::create_dir(&site).unwrap();
