@@ -5,7 +5,6 @@
 
 use super::memory::Origin;
 use super::{AppSpec, ProcessSpec, StopPolicy};
-use crate::cluster::features::LEVEL_8;
 use std::time::Duration;
 
 /// As on Heroku.
@@ -34,12 +33,12 @@ impl ProcessSpec {
 }
 
 /// Gives [`WORKER_GRACE`] to each worker that states no grace period. Only workers record an origin.
-pub fn apply_defaults(spec: &mut AppSpec, feature_level: u32) {
+pub fn apply_defaults(spec: &mut AppSpec) {
     for job in &mut spec.jobs {
         job.process.use_short_grace();
     }
     for process in spec.processes.values_mut() {
-        if !process.is_worker() || feature_level < LEVEL_8 {
+        if !process.is_worker() {
             process.use_short_grace();
         } else if process.stated_grace().is_none() {
             process.stop.grace = WORKER_GRACE;
@@ -70,8 +69,8 @@ mod tests {
         manifest::parse("nodectl.toml", &text).unwrap()
     }
 
-    fn with_defaults(mut spec: AppSpec, feature_level: u32) -> AppSpec {
-        apply_defaults(&mut spec, feature_level);
+    fn with_defaults(mut spec: AppSpec) -> AppSpec {
+        apply_defaults(&mut spec);
         spec
     }
 
@@ -89,25 +88,26 @@ mod tests {
             ("port = 9000", 10),
         ] {
             let manifest = parse(worker);
-            let spec = with_defaults(manifest.spec, LEVEL_8);
+            let spec = with_defaults(manifest.spec);
             assert_eq!(seconds(&spec), [10, expected], "{worker}");
 
             let exported = Draft::new(&manifest.app, "shop:1", &spec, false).parse().unwrap();
-            assert_eq!(with_defaults(exported.spec, LEVEL_8).processes, spec.processes, "{worker}");
+            assert_eq!(with_defaults(exported.spec).processes, spec.processes, "{worker}");
         }
     }
 
     #[test]
     fn older_release_stays_the_same_unless_another_period_is_stated() {
         for worker in ["", "stop.grace = '10s'"] {
-            let old = with_defaults(parse(worker).spec, LEVEL_8 - 1);
+            let mut old = with_defaults(parse(worker).spec);
+            old.processes.values_mut().for_each(ProcessSpec::use_short_grace);
             assert_eq!(seconds(&old), [10, 10]);
 
-            let mut same = with_defaults(parse(worker).spec, LEVEL_8);
+            let mut same = with_defaults(parse(worker).spec);
             keep_old_periods(&mut same, &old);
             assert_eq!(same, old);
 
-            let mut longer = with_defaults(parse("stop.grace = '30s'").spec, LEVEL_8);
+            let mut longer = with_defaults(parse("stop.grace = '30s'").spec);
             keep_old_periods(&mut longer, &old);
             assert_eq!(seconds(&longer), [10, 30]);
         }

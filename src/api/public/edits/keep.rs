@@ -201,7 +201,7 @@ impl Api {
 
         memory::apply_defaults(&mut merged.spec);
         memory::keep_old_reservations(&mut merged.spec, &old.spec);
-        nodectl_model::app::grace::apply_defaults(&mut merged.spec, state.feature_level);
+        nodectl_model::app::grace::apply_defaults(&mut merged.spec);
         nodectl_model::app::grace::keep_old_periods(&mut merged.spec, &old.spec);
         state.resolve_shared_volumes(key, &mut merged.spec)?;
         let mut spec = state.configure_like(old, &merged.spec).map_err(|missing| {

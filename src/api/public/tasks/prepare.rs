@@ -266,7 +266,7 @@ impl Api {
         };
 
         let request = if let Method::Buildpack(request) = &method { Some(request) } else { None };
-        if let Some(reason) = super::plan_build::obstacle(state, &spec, request).filter(|_| spec.is_plan) {
+        if let Some(reason) = super::plan_build::obstacle(&spec, request).filter(|_| spec.is_plan) {
             return Err(Fault::Conflict(format!("a plan does not build {owner}, because {reason}")));
         }
 

@@ -25,7 +25,7 @@ pub(in crate::public::workloads) fn apply_defaults(
     from: SpecFrom,
 ) {
     memory::apply_defaults(spec);
-    grace::apply_defaults(spec, state.feature_level);
+    grace::apply_defaults(spec);
     let Some(base) = state.app(key).and_then(|app| target::base_of(state, app)) else { return };
 
     let mut as_before = spec.clone();
