@@ -72,7 +72,7 @@ impl Api {
         task: v1::DelegatedTask,
         input: Input,
     ) -> Result<Reply<v1::TaskEvent>, Status> {
-        let Some(mut peer) = self.machine_peer(node) else {
+        let Some(mut peer) = self.stream_peer(node) else {
             return Ok(self.node_tasks.execute_task(task, input)?);
         };
 
@@ -92,7 +92,7 @@ impl Api {
         node: NodeId,
         request: v1::TaskRequest,
     ) -> Result<Reply<v1::TaskEvent>, Status> {
-        let Some(mut peer) = self.machine_peer(node) else {
+        let Some(mut peer) = self.stream_peer(node) else {
             return Ok(self.node_tasks.read_task_log(request).await?);
         };
         let response = peer.task_log(request).await.map_err(|status| self.peer_error(node, &status))?;
@@ -185,6 +185,13 @@ impl Api {
     pub(super) fn machine_peer(&self, node: NodeId) -> Option<MachineClient<Channel>> {
         let dialer = self.dialer.as_ref().filter(|_| self.node != Some(node))?;
         Some(MachineClient::new(dialer.channel(node)))
+    }
+
+    /// As [`Self::machine_peer`], on a connection of its own. A stream that nobody reads would fill the window of the
+    /// shared one, which Raft needs.
+    fn stream_peer(&self, node: NodeId) -> Option<MachineClient<Channel>> {
+        let dialer = self.dialer.as_ref().filter(|_| self.node != Some(node))?;
+        Some(MachineClient::new(dialer.fresh(node)))
     }
 }
 
