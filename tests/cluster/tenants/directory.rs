@@ -242,6 +242,25 @@ fn a_checkout_keeps_stored_values_and_staging_leaves_production_alone() {
 }
 
 #[test]
+fn apply_leaves_alone_a_secret_of_a_config_set_that_the_file_lacks() {
+    with_lab(|lab| {
+        let admin = lab.init("");
+        await_level(&admin);
+        write(lab, FILE, "config.common.REGION = 'eu'");
+        admin.ok("apply site");
+        admin.ok("config set --set common ENCRYPTION_KEY=not-a-real-key COLOR=red");
+
+        assert_eq!(results(&admin, "", "site"), "config.common=applied exit 0");
+        assert_contains(&admin.ok("config get ENCRYPTION_KEY --set common"), "not-a-real-key");
+        admin.fails("config get COLOR --set common");
+
+        let check = apply(&admin, "", "site --check");
+        assert_contains(&check, "config unset ENCRYPTION_KEY --set common");
+        assert_contains(&check, "exit 4");
+    });
+}
+
+#[test]
 fn a_directory_is_applied_with_the_rights_of_its_caller() {
     with_lab(|lab| {
         let admin = lab.init("");

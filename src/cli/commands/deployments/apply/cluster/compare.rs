@@ -254,6 +254,13 @@ impl Comparison<'_> {
                 ),
             }
         }
+
+        // A secret that the file lacks was kept out of it on purpose, and may exist nowhere else.
+        for variable in self.observed.set_secrets.get(name).into_iter().flatten() {
+            if let Some(present) = old.and_then(|old| old.get(variable)) {
+                wanted.entry(variable.clone()).or_insert_with(|| present.clone());
+            }
+        }
         self.add(&["config", name], old, &wanted, config_request(Owner::Set(name.to_owned()), old, &wanted));
     }
 

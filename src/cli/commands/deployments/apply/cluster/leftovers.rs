@@ -66,6 +66,16 @@ pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
         wanted.database.get(name).into_iter().for_each(|wanted| list.database(name, database, wanted));
     }
 
+    for (name, variables) in &wanted.config {
+        let secrets = observed.set_secrets.get(name).into_iter().flatten();
+        for variable in secrets.filter(|variable| !variables.contains_key(*variable)) {
+            list.add(
+                format!("config set {name} has the secret {variable}"),
+                format!("config unset {variable} --set {name}"),
+            );
+        }
+    }
+
     list.unlisted("database", "database", &actual.database, "db rm ");
     list.unlisted("config", "config set", &actual.config, "config rm ");
     list.unlisted("outside", "outside service", &actual.outside, "ingress outside rm ");

@@ -23,6 +23,8 @@ pub struct Observed {
     pub actual: Description,
     /// Without databases, previews and apps that are being removed.
     pub apps: BTreeMap<String, v1::AppStatus>,
+    /// The variables with secret values, by config set.
+    pub set_secrets: BTreeMap<String, Vec<String>>,
     /// Such as `ready`, by database.
     pub database_states: BTreeMap<String, String>,
     /// The apps whose manifests name it, by database.
@@ -196,6 +198,8 @@ impl Observed {
         let reply = client.config().await?.list_sets(request(v1::ListConfigSetsRequest::default())).await;
         for set in self.permitted("config", reply)?.sets {
             let values = read_config(Owner::Set(set.name.clone()), client).await?;
+            let secrets = values.iter().filter(|it| it.is_secret || it.password.is_some());
+            self.set_secrets.insert(set.name.clone(), secrets.map(|it| it.variable.clone()).collect());
             self.actual
                 .config
                 .insert(set.name, values.into_iter().map(|it| (it.variable, Text(it.value))).collect());
