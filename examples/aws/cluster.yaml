@@ -161,6 +161,7 @@ Resources:
     Properties:
       Roles: [!Ref NodeRole]
 
+  # The servers' disks outlast their instances, which a new ImageId or KeyName replaces.
   ServerA:
     Type: AWS::EC2::Instance
     DependsOn: [DefaultRoute, SubnetARoutes]
@@ -174,7 +175,7 @@ Resources:
       MetadataOptions: {HttpTokens: required, HttpPutResponseHopLimit: 1}
       BlockDeviceMappings:
         - DeviceName: !Ref RootDevice
-          Ebs: {VolumeSize: 50, VolumeType: gp3, Encrypted: true}
+          Ebs: {VolumeSize: 50, VolumeType: gp3, Encrypted: true, DeleteOnTermination: false}
   ServerB:
     Type: AWS::EC2::Instance
     DependsOn: [DefaultRoute, SubnetBRoutes]
@@ -188,7 +189,7 @@ Resources:
       MetadataOptions: {HttpTokens: required, HttpPutResponseHopLimit: 1}
       BlockDeviceMappings:
         - DeviceName: !Ref RootDevice
-          Ebs: {VolumeSize: 50, VolumeType: gp3, Encrypted: true}
+          Ebs: {VolumeSize: 50, VolumeType: gp3, Encrypted: true, DeleteOnTermination: false}
   ServerC:
     Type: AWS::EC2::Instance
     DependsOn: [DefaultRoute, SubnetCRoutes]
@@ -202,7 +203,7 @@ Resources:
       MetadataOptions: {HttpTokens: required, HttpPutResponseHopLimit: 1}
       BlockDeviceMappings:
         - DeviceName: !Ref RootDevice
-          Ebs: {VolumeSize: 50, VolumeType: gp3, Encrypted: true}
+          Ebs: {VolumeSize: 50, VolumeType: gp3, Encrypted: true, DeleteOnTermination: false}
 
   WorkerTemplate:
     Type: AWS::EC2::LaunchTemplate
