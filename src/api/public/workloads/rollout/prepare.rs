@@ -366,6 +366,7 @@ fn configure(
         patch::keep_secret_versions(given, base, &mut configured.spec);
     }
     capacity::apply_defaults(state, app, &mut configured.spec, digest, input.source.from);
+    environments::keep_equivalent_confinement(state, app, &mut configured.spec, digest);
     if input.is_edit()
         && let Some(spec) = route_change::without_pending_config(state, app, digest, &configured.spec)
     {

@@ -11,9 +11,10 @@ use nodectl_model::app::AppSpec;
 use nodectl_model::app::environment::{Context, Outcome};
 use nodectl_model::app::network::NetworkSpec;
 use nodectl_model::cluster::features::LEVEL_9;
-use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::ids::{AppKey, Digest, TenantName};
 use nodectl_model::manifest::{self, Manifest};
 use nodectl_model::routes::policy::Caller;
+use nodectl_proto::hash::content_hash;
 use nodectl_proto::v1;
 use std::sync::Arc;
 
@@ -106,6 +107,33 @@ pub(in crate::public::workloads) fn confine(
     let stays_open = input.changes_only_settings && base.is_some_and(has_open_rehearsal);
     Arc::make_mut(&mut spec.metadata).isolates_rehearsal =
         spec.deploy.rehearse && state.feature_level >= LEVEL_9 && !stays_open;
+}
+
+/// Keeps the confinement of the app's release if a stricter one would be the only change, and would close nothing.
+/// Otherwise the first deploy of production would leave staging out of date.
+pub(in crate::public::workloads) fn keep_equivalent_confinement(
+    state: &ClusterState,
+    key: &AppKey,
+    spec: &mut AppSpec,
+    image: &Digest,
+) {
+    let Some(base) = state.app(key).and_then(|app| state.base_release(app)) else { return };
+    let Some((old, new)) = base.spec.network.confinement.as_ref().zip(spec.network.confinement.as_ref())
+    else {
+        return;
+    };
+    if old == new
+        || old.environment != new.environment
+        || state.describe_lost_apps(key, &base.spec.network, &spec.network).is_some()
+    {
+        return;
+    }
+
+    let mut as_before = AppSpec { routes: base.spec.routes.clone(), ..spec.clone() };
+    as_before.network.confinement = Some(old.clone());
+    if content_hash(image, &as_before) == content_hash(&base.image, &base.spec) {
+        spec.network.confinement = Some(old.clone());
+    }
 }
 
 pub(crate) fn context_of(request: &v1::DeployRequest) -> Context {
