@@ -19,6 +19,7 @@ pub(super) const OTHERS: [&str; 12] = [
     "[[route]]\ntls = 'on-demand'\nask = '/domains/check'",
     "[process.web]\npublic = false\n[process.api]\nport = 1\n[[route]]\nhost = 'a.test'\nprocess = 'api'",
     "[deploy]\nstrategy = 'canary'\nauto_promote = false\nrelease_command = 'migrate'\nrehearse = true\n\
+     rehearsal_depends_on = ['search']\n\
      canary = { weight = 20, judge = 'errors < 0.25% and p95 < 1s', for = '1m', min_requests = 5, sticky = false }",
     "[deploy]\nstrategy = 'bluegreen'",
     "[[job]]\nname = 'only'\ncommand = 'run'\nmemory = '64MB'\n[deploy]\nrelease_command = 'migrate'",
