@@ -46,4 +46,4 @@ pub use prune::{Pruned, Retention};
 pub use repository::Repository;
 pub use restore::DUMP_FILE;
 pub use snapshot::{Consistency, Snapshot};
-pub use store::{Directory, Files, Progress, S3Settings, Store, check_path};
+pub use store::{Directory, Files, Progress, S3Settings, Store, TEMPORARY, check_path};

@@ -13,6 +13,9 @@ pub mod code {
     pub const FORECAST: &str = "forecast";
     pub const FORMER_NAME: &str = "former-name";
     pub const LEFT_VOLUME: &str = "left-volume";
+    pub const LOST_BACKUP: &str = "lost-backup";
+    pub const LOST_LAST_COPY: &str = "lost-last-copy";
+    pub const LOST_TRASH: &str = "lost-trash";
     pub const NEW_VOLUME: &str = "new-volume";
     pub const NOT_BUILT: &str = "not-built";
     pub const NO_CAPACITY: &str = "no-capacity";
@@ -20,8 +23,12 @@ pub mod code {
     pub const REMOVED_ROUTE: &str = "removed-route";
     pub const REPLACED_ENVIRONMENT: &str = "replaced-environment";
     pub const ROLLBACK: &str = "rollback";
+    pub const STRANDED_VOLUME: &str = "stranded-volume";
     pub const UNCHECKED_TAG: &str = "unchecked-tag";
     pub const UNDONE_EDIT: &str = "undone-edit";
+
+    /// Those of the removal of a node or a tenant.
+    pub const LOSSES: [&str; 4] = [LOST_BACKUP, LOST_LAST_COPY, LOST_TRASH, STRANDED_VOLUME];
 }
 
 /// Marks a warning in a list of notes.

@@ -22,6 +22,7 @@ pub mod ids;
 pub mod ingress;
 pub mod instance;
 pub mod internal;
+pub mod inventory;
 pub mod manifest;
 pub mod operation;
 pub mod outside;

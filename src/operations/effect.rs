@@ -190,6 +190,11 @@ pub enum NodeEffect {
     /// `Images`: those that the replication loop is about to copy.
     ListImageCopies,
     FetchImage(NodeId, Digest),
+    /// `Problem`: copies the holder's part of the built-in store to the keeper.
+    CopyBackups {
+        holder: NodeId,
+        keeper: NodeId,
+    },
 }
 
 pub enum VolumeEffect {

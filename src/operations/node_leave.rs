@@ -7,29 +7,35 @@ use crate::effect::NodeEffect;
 use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};
 use crate::node_mode;
 use nodectl_model::ClusterState;
-use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::app::volume::copies::program;
-use nodectl_model::app::volume::trash::DeletedVolume;
+use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::servers::{voters_wanted, voters_wanted_in};
 use nodectl_model::command::Action;
-use nodectl_model::ids::{Digest, NodeId, NodeName, RaftId};
+use nodectl_model::database::Database;
+use nodectl_model::finding::{Finding, code};
+use nodectl_model::ids::{Digest, NodeId, RaftId};
 use nodectl_model::ingress::serving::LINGER_MS_MAX;
+use nodectl_model::inventory::{self, Leave, Removal};
 use nodectl_model::operation::{NodeLeave, NodeMode, Plan, Step};
 use nodectl_model::time::Timestamp;
-use nodectl_scheduler::standby::last_copies_on;
 use nodectl_scheduler::volume_drain::{Group, Outlook, groups_on};
 use nodectl_scheduler::volume_move::unmovable_instances;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// As long as a node waits before a planned stop.
 const DEREGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The node stops once it is removed. A client that watches through it must learn first that nothing else is left.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
-const IMAGES_TIMEOUT: Duration = Duration::from_hours(2);
+const IMAGES_TIMEOUT: Duration = Duration::from_hours(12);
 
-/// Half of the step's time, which leaves the rest to the images.
+/// A part of the step's time, which leaves the rest to the images and the older backups.
 const BACKUPS_WAIT: Duration = Duration::from_secs(3600);
+
+/// Each attempt may copy most of the store before it fails.
+const KEEPERS_TRIED_MAX: usize = 3;
+/// Fewer than an operation keeps notes, so that each attempt finds its own again.
+const NOTED_MAX: usize = 20;
 
 pub(crate) const STEPS: &[Declaration] = &[
     (Step::Drain, Undo::Steps(&[Step::EndDrain]), LONG_TIMEOUT),
@@ -44,7 +50,7 @@ pub(crate) fn steps() -> Vec<Step> {
     vec![Step::Drain, Step::MoveImages, Step::AwaitClients, Step::MoveVote, Step::RemoveNode]
 }
 
-/// `force` strands the volumes that cannot move.
+/// `force` consents to every loss of data.
 pub fn plan(state: &ClusterState, node: &Node, force: bool) -> NodeLeave {
     let mut movable = relocation::databases_on(state, node.id);
     movable.retain(|database| relocation::obstacle(state, database, node.id).is_none());
@@ -56,13 +62,79 @@ pub fn plan(state: &ClusterState, node: &Node, force: bool) -> NodeLeave {
         was_cordoned: node.cordoned,
         was_draining: node.draining,
         databases: movable.iter().map(|database| database.id.clone()).collect(),
+        accepted: Vec::new(),
+        keeper: None,
     }
 }
 
 /// Refuses a leave that would cost data or the quorum.
 pub(crate) fn check(state: &ClusterState, plan: &NodeLeave) -> Result<(), Error> {
-    check_volumes(state, plan, &volume_groups(state, plan))?;
+    if !plan.accepted.is_empty() {
+        state.require_level(LEVEL_9, "consent to single findings, unlike --force,")?;
+    }
+    check_consent(plan, &losses(state, plan))?;
     check_quorum(state, plan)
+}
+
+/// The data that the leave would end or strand, if everything that can move does.
+pub fn losses(state: &ClusterState, plan: &NodeLeave) -> Vec<Finding> {
+    let mut staying_volumes = BTreeMap::new();
+    for group in state.nodes.get(&plan.node).into_iter().flat_map(|node| groups_on(state, node)) {
+        let Some(obstacle) = lasting_obstacle(&group) else { continue };
+        staying_volumes.extend(group.volumes.into_iter().map(|record| (record.key, obstacle.clone())));
+    }
+
+    for record in state.volumes_on(plan.node) {
+        let Some(database) = state.postgres(&record.key.app) else { continue };
+        if !plan.databases.contains(&database.id) {
+            staying_volumes.insert(record.key.clone(), describe_staying_member(state, plan, database));
+        }
+    }
+
+    let backups_obstacle = describe_missing_keeper(state, plan);
+    state.losses(&Removal::Leave(Leave { node: plan.node, staying_volumes, backups_obstacle }), state.now)
+}
+
+/// The data that the node's removal ends or strands, once nothing moves any more.
+fn final_losses(state: &ClusterState, plan: &NodeLeave) -> Vec<Finding> {
+    let reason = "it has not moved: see `nodectl help volume move`";
+    let staying_volumes = state.volumes_on(plan.node).map(|it| (it.key.clone(), reason.to_owned())).collect();
+    let backups_obstacle = match plan.keeper.and_then(|keeper| state.nodes.get(&keeper)) {
+        Some(keeper) if keeper.draining => Some(format!("{} is being drained too", keeper.name)),
+        Some(_) => None,
+        None => {
+            Some(describe_missing_keeper(state, plan).unwrap_or_else(|| "no node has taken them".to_owned()))
+        }
+    };
+    state.losses(&Removal::Leave(Leave { node: plan.node, staying_volumes, backups_obstacle }), state.now)
+}
+
+/// The reason that no node can be asked to keep the node's backups.
+fn describe_missing_keeper(state: &ClusterState, plan: &NodeLeave) -> Option<String> {
+    if !state.keeper_candidates(plan.node).is_empty() {
+        None
+    } else if state.outage_of(plan.node).is_some() {
+        Some(format!("{} is down", plan.name))
+    } else if state.feature_level < LEVEL_9 {
+        Some("that needs nodectl 0.9 on every node".to_owned())
+    } else {
+        Some("no other node can hold backups".to_owned())
+    }
+}
+
+fn describe_staying_member(state: &ClusterState, plan: &NodeLeave, database: &Database) -> String {
+    let obstacle = match relocation::obstacle(state, database, plan.node) {
+        Some(obstacle) => obstacle.to_string(),
+        None => "it was not ready to when the leave began: repeat the command".to_owned(),
+    };
+    format!("database {} cannot move off {}: {obstacle}", database.key.qualified(), plan.name)
+}
+
+fn check_consent(plan: &NodeLeave, findings: &[Finding]) -> Result<(), Error> {
+    match inventory::refusal(findings, &plan.accepted, "--force") {
+        Some(refusal) if !plan.strands_volumes => Err(Error::Conflict(refusal)),
+        _ => Ok(()),
+    }
 }
 
 fn check_quorum(state: &ClusterState, plan: &NodeLeave) -> Result<(), Error> {
@@ -95,67 +167,39 @@ pub(crate) fn next(attempt: &mut Attempt, plan: NodeLeave, step: Step) -> Result
                 node.name
             ));
         }
-        Step::MoveImages => return await_images(attempt, &node),
+        Step::MoveImages => {
+            return match await_images(attempt, &node)? {
+                Progress::Done => copy_backups(attempt, plan),
+                pending => Ok(pending),
+            };
+        }
         Step::AwaitClients => {
-            check_volumes(&attempt.state, &NodeLeave { databases: Vec::new(), ..plan.clone() }, &[])?;
+            let findings = final_losses(&attempt.state, &plan);
+            check_consent(&plan, &findings)?;
             check_quorum(&attempt.state, &plan)?;
+            // The drain has named the stranded volumes. The remedies of the others come too late.
+            for finding in
+                findings.iter().filter(|finding| finding.code != code::STRANDED_VOLUME).take(NOTED_MAX)
+            {
+                attempt.operation.note(format!("warning: {}", finding.text));
+            }
             return await_clients(attempt, &node);
         }
         Step::MoveVote => return await_vote(attempt, &node),
         Step::RemoveNode if attempt.elapsed() < REMOVAL_DELAY => return waiting(""),
-        Step::RemoveNode => Action::RemoveNode { node: node.id, leaving: true },
+        Step::RemoveNode => {
+            // Only now, because a holder that stays goes on using its own files.
+            if let Some(keeper) = plan.keeper {
+                let changes = attempt.state.hand_over_backups(node.id, keeper);
+                attempt.propose(Action::ChangeSettings(changes))?;
+            }
+            Action::RemoveNode { node: node.id, leaving: true }
+        }
         Step::EndDrain => return end_drain(attempt, &plan, &node),
         _ => return unknown_step(step),
     };
     attempt.propose(action)?;
     Ok(Progress::Done)
-}
-
-fn volume_groups<'a>(state: &'a ClusterState, plan: &NodeLeave) -> Vec<Group<'a>> {
-    state.nodes.get(&plan.node).map_or_else(Vec::new, |node| groups_on(state, node))
-}
-
-/// Refuses to strand a volume: each must move with one of the plan's databases, or with one of `groups`.
-fn check_volumes(state: &ClusterState, plan: &NodeLeave, groups: &[Group<'_>]) -> Result<(), Error> {
-    if let Some(obstacle) = groups.iter().find_map(lasting_obstacle).filter(|_| !plan.strands_volumes) {
-        return Err(Error::Conflict(format!("not removed: {obstacle}; --force strands it")));
-    }
-    if let Some(record) = last_copies_on(state, plan.node).first().filter(|_| !plan.strands_volumes) {
-        let obstacle = last_copy(&plan.name, record);
-        return Err(Error::Conflict(format!("not removed: {obstacle}; --force strands it")));
-    }
-    if let Some(deleted) = state.irreplaceable_trash_on(plan.node).first().filter(|_| !plan.strands_volumes) {
-        let obstacle = irreplaceable(&plan.name, deleted);
-        return Err(Error::Conflict(format!("not removed: {obstacle}; --force strands it")));
-    }
-
-    let mut backed_up = state.volumes_backed_up_only_on(plan.node).into_iter();
-    if let Some(VolumeRecord { key, .. }) =
-        backed_up.find(|it| state.is_volume_lost(it) && !plan.strands_volumes)
-    {
-        return Err(Error::Conflict(format!(
-            "not removed: volume {key} is unavailable on its own node, and {} has its only backups: run `{} backups \
-             restore {key}` first; --force discards them",
-            plan.name,
-            program(&key.app)
-        )));
-    }
-
-    let mut staying = state.volumes_on(plan.node).filter(|volume| {
-        state.database(&volume.key.app).is_none_or(|database| !plan.databases.contains(&database.id))
-            && groups.iter().flat_map(|group| &group.volumes).all(|moving| moving.key != volume.key)
-    });
-    let Some(volume) = staying.next().filter(|_| !plan.strands_volumes) else { return Ok(()) };
-
-    let app = &volume.key.app;
-    let problem = match state.database(app).and_then(|it| relocation::obstacle(state, it, plan.node)) {
-        Some(obstacle) => format!("database {} cannot move off {}: {obstacle}", app.qualified(), plan.name),
-        None => format!(
-            "{} has the only copy of volume {}; move it with `nodectl volume move`, or strand it with --force",
-            plan.name, volume.key
-        ),
-    };
-    Err(Error::Conflict(format!("not removed: {problem}")))
 }
 
 /// The reason that the volumes cannot move, unless the drain is about to try again.
@@ -170,7 +214,7 @@ fn staying_servers(state: &ClusterState, leaving: NodeId) -> Vec<&Node> {
 
 fn end_drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progress, Error> {
     // A drain may stay, but not the deadline with which `--force` stops the instances that cannot move.
-    if plan.strands_volumes && node.drain_deadline.is_some() {
+    if plan.may_strand() && node.drain_deadline.is_some() {
         attempt.propose(begin_drain(node, None))?;
     }
 
@@ -203,10 +247,10 @@ fn drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progres
     // A volume may have been created just before the cordon.
     let state = &attempt.state.clone();
     let groups = groups_on(state, node);
-    if node.status != NodeStatus::Up && !groups.is_empty() && !plan.strands_volumes {
+    if node.status != NodeStatus::Up && !groups.is_empty() && !plan.may_strand() {
         return waiting(format!("{} is down, and still has volumes", node.name));
     }
-    check_volumes(state, plan, &groups)?;
+    check_consent(plan, &losses(state, plan))?;
     if let Some(reason) = pending_volume(state, node, &groups).or_else(|| pending_database(state, plan)) {
         return waiting(reason);
     }
@@ -215,14 +259,6 @@ fn drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progres
     }
     let left = state.instances_on(node.id).count();
     if left == 0 {
-        for deleted in state.named_layers_on(node.id) {
-            attempt.operation.note(format!(
-                "warning: {} is lost with {}: an instance had {} outside a volume",
-                deleted.record.key,
-                node.name,
-                deleted.listed_paths()
-            ));
-        }
         return Ok(Progress::Done);
     }
 
@@ -264,7 +300,7 @@ fn pending_database(state: &ClusterState, plan: &NodeLeave) -> Option<String> {
         let is_whole = database.roles.standbys.len() + 1 >= database.members as usize;
 
         match relocation::obstacle(state, database, plan.node) {
-            Some(_) if plan.strands_volumes || !is_on_node => None,
+            Some(_) if plan.may_strand() || !is_on_node => None,
             Some(obstacle) => Some(format!("database {name} cannot move yet: {obstacle}")),
             None if is_on_node => Some(format!("database {name} is moving off {}", plan.name)),
             None if !is_whole => Some(format!("database {name} is copying its data to the new member")),
@@ -294,6 +330,30 @@ fn await_images(attempt: &mut Attempt, node: &Node) -> Result<Progress, Error> {
         1 => waiting(format!("1 image is only on {}; copying it to another server", node.name)),
         count => waiting(format!("{count} images are only on {}; copying them to another server", node.name)),
     }
+}
+
+/// Copies the node's part of the built-in store to the first node that has room for it. If none has, the next step
+/// asks for consent.
+fn copy_backups(attempt: &mut Attempt, plan: NodeLeave) -> Result<Progress, Error> {
+    let state = attempt.state.clone();
+    if plan.keeper.is_some() || !state.holds_backups(plan.node) {
+        return Ok(Progress::Done);
+    }
+
+    for keeper in state.keeper_candidates(plan.node).into_iter().take(KEEPERS_TRIED_MAX) {
+        if let Some(change) = state.enlist_keeper(keeper.id) {
+            attempt.propose(Action::ChangeSettings(vec![change]))?;
+        }
+        attempt.announce(format!("copying the backups on {} to {}", plan.name, keeper.name))?;
+
+        let effect = NodeEffect::CopyBackups { holder: plan.node, keeper: keeper.id };
+        let Some(problem) = attempt.unless_cancelled::<Option<String>>(effect)? else {
+            attempt.save_plan(Plan::NodeLeave(NodeLeave { keeper: Some(keeper.id), ..plan }))?;
+            return Ok(Progress::Done);
+        };
+        attempt.operation.note(format!("warning: {} cannot take the backups: {problem}", keeper.name));
+    }
+    Ok(Progress::Done)
 }
 
 fn await_clients(attempt: &mut Attempt, node: &Node) -> Result<Progress, Error> {
@@ -326,27 +386,4 @@ fn await_vote(attempt: &mut Attempt, node: &Node) -> Result<Progress, Error> {
         return waiting(format!("the vote of {} is moving to the other servers", node.name));
     }
     Ok(Progress::Done)
-}
-
-/// For a volume of [`last_copies_on`] the node `name`.
-pub fn last_copy(name: &NodeName, record: &VolumeRecord) -> String {
-    format!(
-        "volume {} is unavailable on its own node, and {name} has its standby: fail over first, with `{} backups \
-         restore {}`",
-        record.key,
-        program(&record.key.app),
-        record.key
-    )
-}
-
-/// For an entry of [`ClusterState::irreplaceable_trash_on`] the node `name`.
-pub fn irreplaceable(name: &NodeName, deleted: &DeletedVolume) -> String {
-    let key = &deleted.record.key;
-    let rescue = if deleted.layer.is_some() { "export it, and" } else { "undelete it, or" };
-    format!(
-        "the copy of {key} in the trash of {name} may have writes that exist nowhere else: {rescue} delete it \
-         with `{} volume rm {key} --purge --id {}`",
-        program(&key.app),
-        deleted.id
-    )
 }

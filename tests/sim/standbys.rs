@@ -10,6 +10,7 @@ use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::inventory::Removal;
 use nodectl_model::project::confirmed;
 use nodectl_model::resources::Resources;
 use nodectl_model::time::Timestamp;
@@ -371,7 +372,12 @@ fn standby_of_a_lost_volume_goes_to_the_trash_when_a_backup_takes_its_place() {
     };
     let names: Vec<&str> = entries.iter().map(|it| it.record.key.name.as_str()).collect();
     assert_eq!(names, ["data", "wal"]);
-    assert_eq!(state.irreplaceable_trash_on(standby.node), entries);
+    let losses = state.losses(&Removal::Node(standby.node), state.now);
+    let ids: Vec<String> = losses.iter().map(|finding| finding.id()).collect();
+    assert_eq!(
+        ids,
+        ["stranded-volume:shop/data.1", "lost-last-copy:shop/data.1", "lost-last-copy:shop/wal.1"]
+    );
 }
 
 #[test]

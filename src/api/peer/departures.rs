@@ -7,7 +7,7 @@ use nodectl_controller::nodes::handover::hand_over;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
-use nodectl_model::operation::{Author, Plan};
+use nodectl_model::operation::{Author, NodeLeave, Plan};
 use nodectl_model::tenant::credential::Credential;
 use nodectl_model::tenant::rights::Rights;
 use nodectl_operations::node_leave;
@@ -36,7 +36,7 @@ impl v1::departures_server::Departures for Api {
 
     async fn leave(&self, request: Request<v1::OwnLeaveRequest>) -> Result<Response<v1::Operation>, Status> {
         let id = self.departing_node(&request)?;
-        let v1::OwnLeaveRequest { force, operation_id } = request.into_inner();
+        let v1::OwnLeaveRequest { force, operation_id, accepted_findings } = request.into_inner();
         let state = self.view(false).await?.state;
 
         if !operation_id.is_empty() {
@@ -55,7 +55,10 @@ impl v1::departures_server::Departures for Api {
             credential: Credential::Local,
             rights: Rights::Administrator,
         };
-        let plan = Plan::NodeLeave(node_leave::plan(&state, node, force));
+        let plan = Plan::NodeLeave(NodeLeave {
+            accepted: accepted_findings,
+            ..node_leave::plan(&state, node, force)
+        });
         Ok(Response::new(self.start_operation_as(&author, None, plan, &[]).await?))
     }
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 /// The file that names the store's owner. Its absence reveals a network file system that is not mounted.
 const MARKER: &str = "nodectl-store";
 /// Part of the name of a file that is still being written.
-pub(crate) const TEMPORARY: &str = ".tmp-";
+pub const TEMPORARY: &str = ".tmp-";
 const SMALL_FILE_BYTES_MAX: usize = 1 << 20;
 /// The waits before a read is repeated whose result contradicts a listing or a write.
 const REREAD_DELAYS: [Duration; 3] =

@@ -102,6 +102,9 @@ impl Archiver {
             if let Err(error) = self.expire_orphans().await {
                 tracing::warn!(%error, "could not expire the archives of removed tenants");
             }
+            if let Err(error) = self.sweep_keepers().await {
+                tracing::warn!(%error, "could not delete the expired backups of nodes that have left");
+            }
             sleep(EXPIRY_INTERVAL).await;
         }
     }
@@ -162,12 +165,25 @@ impl Archiver {
             }
             self.write_job(&path, None, Work::Expire(v1::ExpireArchiveJob { forget })).await?;
 
-            if let Some((id, _)) = &live {
-                let change = |archive: &mut Archive| archive.earliest_ms = earliest_ms;
-                self.update(&(key.clone(), id.clone()), &path, &change).await;
+            match &live {
+                Some((id, live_path)) if *live_path == path => {
+                    let change = |archive: &mut Archive| archive.earliest_ms = earliest_ms;
+                    self.update(&(key.clone(), id.clone()), &path, &change).await;
+                }
+                _ => self.note_shortened(&path, earliest_ms).await,
             }
         }
         Ok(())
+    }
+
+    /// Records that an archive which no database writes to now begins at `earliest_ms`. Runs on any server.
+    pub async fn note_shortened(&self, path: &str, earliest_ms: Option<u64>) {
+        let changes = self.store.view().state.note_shortened_archive(path, earliest_ms);
+        if !changes.is_empty()
+            && let Err(error) = self.store.propose(AUTHOR, Action::ChangeSettings(changes)).await
+        {
+            tracing::warn!(%error, path, "could not record the deletion of base backups");
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 mod base;
 pub mod catalogue;
 mod copy;
+mod keepers;
 mod orphans;
 mod rehearse;
 mod restore_point;
@@ -30,6 +31,7 @@ use nodectl_model::app::Release;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backup::source::SOURCES;
 use nodectl_model::backup::{Failure, built_in, earlier};
+use nodectl_model::cluster::records::DATABASE_ARCHIVE;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::Database;
 use nodectl_model::database::archive::{self, Archive};
@@ -170,17 +172,17 @@ fn is_source_in_use(state: &ClusterState, id: &str) -> bool {
 fn spent_records(state: &ClusterState) -> Vec<String> {
     let mut keys = Vec::new();
     let ids: BTreeSet<&str> = state.databases.values().map(|database| database.id.as_str()).collect();
-    for prefix in [
-        archive::PREFIX,
-        REGROWTH_PREFIX,
-        FULL_PREFIX,
-        SHORTAGES_PREFIX,
-        imports::PREFIX,
-        login::PREFIX,
-        parameters::PREFIX,
-    ] {
+    for prefix in
+        [REGROWTH_PREFIX, FULL_PREFIX, SHORTAGES_PREFIX, imports::PREFIX, login::PREFIX, parameters::PREFIX]
+    {
         let spent = state.settings_under(prefix).filter(|(id, _)| !ids.contains(id));
         keys.extend(spent.map(|(id, _)| format!("{prefix}{id}")));
+    }
+
+    for (id, setting) in state.settings_under(archive::PREFIX).filter(|(id, _)| !ids.contains(id)) {
+        if setting.readable(&DATABASE_ARCHIVE).is_none_or(|archive| !state.outlives_its_use(&archive)) {
+            keys.push(format!("{}{id}", archive::PREFIX));
+        }
     }
 
     for (key, setting) in state.settings_under(SOURCES) {

@@ -103,8 +103,9 @@ impl Archiver {
         }
 
         let archive = Archive { path, scope: state.archive_scope(&store), ..Archive::default() };
-        let action = Action::ChangeSettings(vec![archive.write(state, database)]);
-        if let Err(error) = self.store.propose(AUTHOR, action).await {
+        let mut changes = Vec::from_iter(state.keep_archive_record(database));
+        changes.push(archive.write(state, database));
+        if let Err(error) = self.store.propose(AUTHOR, Action::ChangeSettings(changes)).await {
             tracing::warn!(%error, database = %database.key, "could not begin an archive");
             return sleep(RETRY_INTERVAL).await;
         }

@@ -3,7 +3,9 @@
 use crate::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store, built_in, earlier, source};
+use nodectl_model::backup::{
+    Credentials, PASSWORD_KEY, STORE_KEY, Store, built_in, earlier, handover, source,
+};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::ids::NodeId;
@@ -29,6 +31,8 @@ struct BuiltIn {
 
 #[derive(Clone)]
 struct Holder {
+    /// The node that has its files, which the other fields describe. It is another if the holder has left.
+    keeper: NodeId,
     name: String,
     is_up: bool,
     /// The server through which workers reach it.
@@ -93,7 +97,8 @@ impl Access {
         holders.filter(|(_, holder)| holder.is_up).map(|(id, _)| self.on_holder(*id)).collect()
     }
 
-    fn on_holder(&self, holder: NodeId) -> Self {
+    /// Access to one holder's part of the built-in store.
+    pub fn on_holder(&self, holder: NodeId) -> Self {
         let store = Store { url: built_in::URL.into(), holder: Some(holder), ..self.store.clone() };
         let password = self.built_in.as_ref().map_or(&self.password, |it| &it.password).clone();
         Self { store, credentials: Credentials::default(), password, built_in: self.built_in.clone() }
@@ -173,9 +178,15 @@ impl Access {
     fn built_in_address(&self) -> v1::BackupJobStore {
         let id = self.store.holder;
         let holder = self.built_in.as_ref().zip(id).and_then(|(built_in, id)| built_in.holders.get(&id));
+        let keeper = holder.map(|holder| holder.keeper);
+        let directory = match (id, keeper) {
+            (Some(id), Some(keeper)) if id != keeper => format!("{}/{id}", handover::DIRECTORY),
+            _ => String::new(),
+        };
         v1::BackupJobStore {
             url: format!("on node {}", holder.map_or("that has left", |holder| &holder.name)),
-            holder: id.unwrap_or(NodeId(0)).to_string(),
+            holder: keeper.or(id).unwrap_or(NodeId(0)).to_string(),
+            directory,
             server: holder.map(|holder| holder.server.to_string()).unwrap_or_default(),
             read_only: self.store.is_read_only,
             ..Default::default()
@@ -193,10 +204,10 @@ impl BuiltIn {
 
         let any_server = state.nodes.values().find(|it| it.raft_id.is_some() && it.status == NodeStatus::Up);
         let mut holders = BTreeMap::new();
-        for node in state.backup_holders() {
+        for (id, node) in state.backup_holders().map(|node| (node.id, node)).chain(state.former_holders()) {
             let server = any_server.filter(|_| node.raft_id.is_none()).map_or(node.id, |server| server.id);
             let is_up = node.status == NodeStatus::Up;
-            holders.insert(node.id, Holder { name: node.name.to_string(), is_up, server });
+            holders.insert(id, Holder { keeper: node.id, name: node.name.to_string(), is_up, server });
         }
         Ok(Some(Self { password, holders }))
     }

@@ -2,6 +2,7 @@
 
 mod built_in;
 mod images;
+mod losses;
 mod restores;
 mod retention;
 mod schedule;

@@ -29,7 +29,7 @@ pub const RETENTION_MS: u64 = 7 * 86_400_000;
 pub const RETENTION_WHEN_FULL_MS: u64 = 2 * 86_400_000;
 
 const HOLDERS: &str = "backup/built-in/holder/";
-const NODES: &str = "backup/built-in/node/";
+pub(super) const NODES: &str = "backup/built-in/node/";
 /// Longer than a reboot, because a new holder needs a full copy of every volume.
 const REPLACED_AFTER: Duration = Duration::from_secs(3600);
 /// Spares the log while uploads of WAL keep failing.
@@ -144,7 +144,7 @@ impl ClusterState {
     }
 
     /// The volumes whose good backups are all on `holder`.
-    pub fn volumes_backed_up_only_on(&self, holder: NodeId) -> Vec<&VolumeRecord> {
+    fn volumes_backed_up_only_on(&self, holder: NodeId) -> Vec<&VolumeRecord> {
         let Some(store) = self.backup_store().filter(|_| self.holds_backups(holder)) else {
             return Vec::new();
         };
@@ -247,7 +247,7 @@ impl ClusterState {
         (current.map(|it| it.id) != Some(best)).then_some(best)
     }
 
-    fn may_stay_holder(&self, node: &Node) -> bool {
+    pub(super) fn may_stay_holder(&self, node: &Node) -> bool {
         let is_lost = node.down_since.is_some_and(|at| self.now.since(at) >= REPLACED_AFTER);
         !is_lost && !node.is_disposable() && !node.witness && !node.draining
     }

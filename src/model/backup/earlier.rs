@@ -71,7 +71,7 @@ impl ClusterState {
         let record = subject.as_ref().and_then(|it| self.volumes.get(it.volume()?));
         let last = stored.and_then(|it| built_in::holder_in(&it.store_id));
         let holder: Option<NodeId> = record.and_then(|it| self.backup_holder(it.node)).or(last);
-        Store { holder: holder.filter(|id| self.nodes.contains_key(id)), ..store.clone() }.id()
+        Store { holder: holder.filter(|id| self.keeper_of(*id).is_some()), ..store.clone() }.id()
     }
 
     /// The status of a repository that has just changed its store. Only its catalogue carries over.
@@ -92,7 +92,7 @@ impl ClusterState {
 
     pub(super) fn can_read_store(&self, store_id: &str) -> bool {
         match built_in::holder_in(store_id) {
-            Some(holder) => self.nodes.contains_key(&holder),
+            Some(holder) => self.keeper_of(holder).is_some(),
             None => self.setting(&source::store_key(&source_id(store_id))).is_some(),
         }
     }

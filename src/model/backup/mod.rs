@@ -4,7 +4,7 @@
 //! ```text
 //! backup/store                the store and the defaults; its secret is the credentials
 //! backup/password             its secret is the restic password
-//! backup/built-in/…           the store on the cluster's own disks (`built_in.rs`)
+//! backup/built-in/…           the store on the cluster's own disks (`built_in.rs`, `handover.rs`)
 //! backup/lineage              the clusters that this one was restored from (`lineage.rs`)
 //! backup/empty-start/PATH     the time at which a volume last started empty
 //! backup/image/DIGEST         the cluster's backup that has an image (`images.rs`)
@@ -14,6 +14,7 @@
 
 pub mod built_in;
 pub mod earlier;
+pub mod handover;
 mod images;
 mod lineage;
 pub mod project;

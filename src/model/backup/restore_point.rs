@@ -110,6 +110,13 @@ impl RestorePoint {
     }
 }
 
+impl DatabasePoint {
+    /// Whether it is from before `earliest_ms`, at which its archive begins.
+    pub fn precedes(&self, earliest_ms: u64) -> bool {
+        self.at_us.is_some_and(|at_us| at_us / 1000 < earliest_ms)
+    }
+}
+
 impl std::fmt::Display for Occasion {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -199,6 +206,20 @@ impl ClusterState {
         let mut points = self.restore_points(app);
         let changes: Vec<u64> = points.iter().map(|point| point.next_deployment).collect();
         first_change_after(&history, &changes).map(|index| points.swap_remove(index))
+    }
+
+    /// The stored points that had content when they were recorded. Their backups may be gone since.
+    pub(crate) fn recorded_restore_points(&self) -> BTreeMap<AppKey, Vec<RestorePoint>> {
+        let mut points = BTreeMap::<AppKey, Vec<RestorePoint>>::new();
+        for (path, setting) in self.settings_under(RECORDS) {
+            if let Some(app) = owner(path)
+                && let Some(point) = setting.readable(&RESTORE_POINT)
+                && point.content.is_ok()
+            {
+                points.entry(app).or_default().push(point);
+            }
+        }
+        points
     }
 
     /// The changes that delete the points of removed apps, and those older than an app's history.

@@ -7,8 +7,11 @@ pub const SOCKET_NAME: &str = "leave.sock";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Request {
-    /// Strand the volumes that cannot move.
+    /// Consent to every loss of data.
     pub force: bool,
+    /// The ids and codes of the findings to consent to.
+    #[serde(default)]
+    pub accepted: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

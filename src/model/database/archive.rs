@@ -1,5 +1,5 @@
-//! The progress of a Postgres database's continuous backup. The store itself says what can be restored, so that
-//! needs no record here and outlives the database.
+//! The progress of a Postgres database's continuous backup. The store itself says what can be restored. The record of
+//! an archive in the built-in store outlives its use, so that the inventory knows which node has it.
 //!
 //! An archive holds one history. A database begins another when that may no longer hold: in another store, and
 //! in a cluster that was recovered or restored.
@@ -7,7 +7,8 @@
 use super::{Database, Engine, VOLUME};
 use crate::app::job::schedule::format_time;
 use crate::app::volume::VolumeRecord;
-use crate::backup::{Failure, Store};
+use crate::backup::{Failure, Store, built_in};
+use crate::cluster::features::LEVEL_9;
 use crate::cluster::node::NodeStatus;
 use crate::cluster::records::DATABASE_ARCHIVE;
 use crate::cluster::settings::SettingChange;
@@ -18,10 +19,12 @@ use std::collections::BTreeSet;
 
 /// The directory of all archives in the store.
 pub const ROOT: &str = "databases";
-/// Followed by a database's id.
+/// Followed by a database's id or, since level 9, by the path of an earlier archive in the built-in store.
 pub const PREFIX: &str = "backup/database/";
 /// A gap counts as a problem for this long, so that its alert is delivered even if a base backup follows at once.
 const GAP_REPORTED_MS: u64 = 3_600_000;
+/// A base backup may be a day older than the end of its archive, or of the next archive's start.
+const EXPIRY_DELAY_MS: u64 = 86_400_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -74,6 +77,12 @@ impl Archive {
         DATABASE_ARCHIVE.set(key, self).if_version(version)
     }
 
+    /// The time by which the built-in store has deleted it, if nothing writes to it any more.
+    pub fn kept_until_ms(&self) -> u64 {
+        let end_ms = self.latest_ms.or(self.earliest_ms).unwrap_or(0);
+        end_ms.saturating_add(built_in::RETENTION_MS + EXPIRY_DELAY_MS)
+    }
+
     /// Whether the WAL that is being archived has no base backup to start from.
     pub fn lacks_base(&self) -> bool {
         self.base.is_none_or(|base| base.run != self.run)
@@ -117,6 +126,39 @@ impl ClusterState {
     pub fn database_archive(&self, database: &Database) -> Option<Archive> {
         let archive: Archive = self.readable(&DATABASE_ARCHIVE, &Archive::key(database))?;
         (archive.scope == self.archive_scope(&self.backup_store()?)).then_some(archive)
+    }
+
+    /// Every archive that has a record, with the rest of that record's key.
+    pub fn recorded_archives(&self) -> impl Iterator<Item = (&str, Archive)> {
+        let settings = self.settings_under(PREFIX);
+        settings.filter_map(|(id, setting)| Some((id, setting.readable(&DATABASE_ARCHIVE)?)))
+    }
+
+    /// The change that keeps the record of the database's archive, before that is replaced or removed.
+    pub fn keep_archive_record(&self, database: &Database) -> Option<SettingChange> {
+        let archive: Archive = self.readable(&DATABASE_ARCHIVE, &Archive::key(database))?;
+        let key = format!("{PREFIX}{}", archive.path);
+        self.outlives_its_use(&archive).then(|| DATABASE_ARCHIVE.set(key, &archive))
+    }
+
+    /// Whether the record of an archive that no database writes to must stay.
+    pub fn outlives_its_use(&self, archive: &Archive) -> bool {
+        self.feature_level >= LEVEL_9
+            && built_in::holder_in(&archive.path).is_some()
+            && self.now.unix_ms < archive.kept_until_ms()
+    }
+
+    /// The changes after base backups were deleted from an archive that no database writes to. `earliest_ms` is the
+    /// time of the first that remains.
+    pub fn note_shortened_archive(&self, path: &str, earliest_ms: Option<u64>) -> Vec<SettingChange> {
+        let mut changes = Vec::new();
+        for (id, archive) in self.recorded_archives() {
+            if archive.path == path && archive.earliest_ms != earliest_ms {
+                changes
+                    .push(DATABASE_ARCHIVE.set(format!("{PREFIX}{id}"), &Archive { earliest_ms, ..archive }));
+            }
+        }
+        changes
     }
 
     /// The volume of a Postgres database's primary, while that runs on its final timeline.

@@ -94,6 +94,8 @@ impl ClusterState {
         self.put_database(fx, database);
 
         // The data begins a new archive, in the directory of its new name.
-        self.change_settings(&[SettingChange::remove(Archive::key(data))]).map(drop)
+        let mut changes = Vec::from_iter(self.keep_archive_record(data));
+        changes.push(SettingChange::remove(Archive::key(data)));
+        self.change_settings(&changes).map(drop)
     }
 }

@@ -6,6 +6,7 @@ use super::{DataRollback, VolumeMove, VolumeSwap};
 use crate::backup::project::ProjectBackup;
 use crate::database::admin::LogicalDatabase;
 use crate::database::{Database, origin};
+use crate::finding::code;
 use crate::ids::{AppName, NodeId, NodeName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -188,12 +189,26 @@ pub struct NodeRestart {
 pub struct NodeLeave {
     pub node: NodeId,
     pub name: NodeName,
+    /// `--force`: it consents to every loss of data.
     pub strands_volumes: bool,
     pub was_cordoned: bool,
     pub was_draining: bool,
     /// The ids of the databases whose members move to other nodes.
     #[serde(default)]
     pub databases: Vec<String>,
+    /// The ids and codes of the findings that it consents to. Since level 9.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub accepted: Vec<String>,
+    /// The node that has got a copy of its part of the built-in store. Since level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keeper: Option<NodeId>,
+}
+
+impl NodeLeave {
+    /// Whether it consents to strand any volume.
+    pub fn may_strand(&self) -> bool {
+        self.strands_volumes || self.accepted.iter().any(|id| id.starts_with(code::STRANDED_VOLUME))
+    }
 }
 
 impl NodeRestart {

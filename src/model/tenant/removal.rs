@@ -15,7 +15,7 @@ impl ClusterState {
         fx: &mut Effects<'_>,
         name: &TenantName,
     ) -> Result<Reply, Rejection> {
-        self.check_removable(name)?;
+        self.check_tenant_unused(name)?;
         let (creator, changes) = (self.tenant(name).creator, self.tenant_setting_removals(name));
         self.change_settings(&changes)?;
         self.retire_tenant_name(name, creator);
@@ -44,7 +44,8 @@ impl ClusterState {
         self.keys_owned_by(name).into_iter().map(SettingChange::remove).collect()
     }
 
-    fn check_removable(&self, name: &TenantName) -> Result<(), Rejection> {
+    /// Refuses the removal of a tenant that is in use.
+    pub fn check_tenant_unused(&self, name: &TenantName) -> Result<(), Rejection> {
         if name.is_default() {
             return Err(Rejection::Invalid("the default tenant cannot be removed".into()));
         }

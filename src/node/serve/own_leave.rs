@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-const REQUEST_BYTES_MAX: u64 = 1024;
+const REQUEST_BYTES_MAX: u64 = 16 << 10;
 /// Covers an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -66,9 +66,9 @@ async fn follow(
 ) -> io::Result<Option<String>> {
     let mut line = String::new();
     BufReader::new((&mut *stream).take(REQUEST_BYTES_MAX)).read_line(&mut line).await?;
-    let Request { force } = serde_json::from_str(&line)?;
+    let request: Request = serde_json::from_str(&line)?;
 
-    let mut operation = match call(cluster, session, force, "").await {
+    let mut operation = match call(cluster, session, &request, "").await {
         Ok(operation) => operation,
         Err(status) => return Ok(Some(status.message().to_owned())),
     };
@@ -90,7 +90,7 @@ async fn follow(
             }
             _ => return Ok(Some(operation.error)),
         }
-        match call(cluster, session, force, &operation.id).await {
+        match call(cluster, session, &request, &operation.id).await {
             Ok(newer) => operation = newer,
             Err(status) if status.code() == Code::NotFound => return Ok(Some(status.message().to_owned())),
             // Servers refuse a removed node, which then shuts down.
@@ -102,11 +102,15 @@ async fn follow(
 async fn call(
     cluster: &Cluster,
     session: &WithSession,
-    force: bool,
+    request: &Request,
     operation_id: &str,
 ) -> Result<Operation, Status> {
     let reply = cluster.servers.call_in_turn(CALL_TIMEOUT, |channel| {
-        let request = OwnLeaveRequest { force, operation_id: operation_id.to_owned() };
+        let request = OwnLeaveRequest {
+            force: request.force,
+            operation_id: operation_id.to_owned(),
+            accepted_findings: request.accepted.clone(),
+        };
         let mut client = DeparturesClient::with_interceptor(channel, session.clone());
         async move { client.leave(request).await }
     });

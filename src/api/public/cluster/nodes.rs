@@ -10,6 +10,7 @@ use nodectl_model::cluster::node::Node;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::serving::{ADDRESS_LABEL, parse_addresses};
+use nodectl_model::inventory::Removal;
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
 use nodectl_scheduler::explain;
@@ -113,6 +114,10 @@ impl v1::nodes_server::Nodes for Api {
         let request = request.into_inner();
         let view = self.view(false).await?;
         let node = find(&view.state, &request.node)?.id;
+        if self.is_dry_run {
+            forecast::add_findings(&view.state.losses(&Removal::Node(node), view.state.now));
+        }
+
         let action = Action::RemoveNode { node, leaving: request.leaving };
         let proposed = self.store.propose(&self.by(), action).await;
         // A new leader refuses a node that has removed itself, so the outcome must be learned another way.

@@ -409,6 +409,9 @@ impl Api {
         forecast::add_effects([format!("Deletes all backups of database {key} for good.")]);
         for survey in surveys.iter().filter(|_| !self.is_dry_run) {
             self.run_job(None, survey.deletion(&access)).await.map_err(store_fault)?;
+            if let Some(archiver) = self.archiver() {
+                archiver.note_shortened(&survey.path, None).await;
+            }
         }
         Ok(v1::DeleteDatabaseArchivesReply {
             base_backups: surveys.iter().map(|it| it.bases.len() as u32).sum(),

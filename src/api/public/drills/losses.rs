@@ -25,7 +25,7 @@ pub(crate) fn volume_losses(
         let path = state.repository_path(&nodectl_model::backup::Subject::Volume(key.clone()));
         let backup = state.latest_backup(key).filter(|backup| {
             let holder = state.store_of_backup(&path, &backup.id).and_then(|id| holder_in(&id));
-            holder.and_then(|id| state.nodes.get(&id)).is_none_or(|holder| !is_lost(holder))
+            holder.and_then(|id| state.keeper_of(id)).is_none_or(|holder| !is_lost(holder))
         });
         let drills = backup.as_ref().and_then(|_| drills_of(state, record)).unwrap_or_default();
         let standby = state.standby_of(record).filter(|it| {

@@ -293,9 +293,6 @@ impl Change {
         let removed = changed.iter().filter(|id| !self.after.nodes.contains_key(*id));
         for node in removed.filter_map(|id| self.before.nodes.get(id)) {
             effects.push(format!("Node {} is removed from the cluster.", node.name));
-            if self.before.holds_backups(node.id) {
-                effects.push("The backups that the built-in store keeps on it are lost.".to_owned());
-            }
             effects.extend(keys_on_disk(node));
             let volumes = self.before.volumes_on(node.id);
             effects.extend(

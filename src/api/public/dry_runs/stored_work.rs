@@ -193,16 +193,11 @@ fn of_leave(state: &ClusterState, plan: &NodeLeave) -> Vec<String> {
     );
 
     effects.extend(state.nodes.get(&plan.node).and_then(|node| super::effects::keys_on_disk(node)));
-    if state.holds_backups(plan.node) {
-        effects.push(
-            "The built-in store makes new backups elsewhere, and loses the older ones on it.".to_owned(),
-        );
-    }
 
     for group in state.nodes.get(&plan.node).into_iter().flat_map(|node| groups_on(state, node)) {
         let fate = match group.obstacle() {
             None => "moves to another node".to_owned(),
-            Some(_) if plan.strands_volumes => format!("cannot move, and is stranded on the disk of {name}"),
+            Some(_) if plan.may_strand() => format!("cannot move, and is stranded on the disk of {name}"),
             Some(_) => "cannot move now".to_owned(),
         };
         effects.extend(group.volumes.iter().map(|record| format!("Volume {} {fate}.", record.key)));

@@ -8,7 +8,7 @@ use crate::{Api, Fault};
 use nodectl_base::background;
 use nodectl_controller::replicas;
 use nodectl_model::ClusterState;
-use nodectl_model::operation::{NodeRestart, Plan};
+use nodectl_model::operation::{NodeLeave, NodeRestart, Plan};
 use nodectl_operations::effect::{BinaryStatus, BootStatus, NodeEffect};
 use nodectl_operations::{Reply, node_leave};
 use nodectl_proto::v1;
@@ -65,8 +65,10 @@ impl v1::node_maintenance_server::NodeMaintenance for Api {
         let request = request.into_inner();
         let state = self.view(false).await?.state;
         let node = nodes::find(&state, &request.node)?;
-        let plan = Plan::NodeLeave(node_leave::plan(&state, node, request.force));
+        let accepted = request.accepted_findings;
+        let plan = NodeLeave { accepted, ..node_leave::plan(&state, node, request.force) };
         if self.is_dry_run {
+            forecast::add_findings(&node_leave::losses(&state, &plan));
             let mut warnings = self.drain_notes(&state, node.id).await;
             if !warnings.is_empty() {
                 warnings
@@ -74,7 +76,7 @@ impl v1::node_maintenance_server::NodeMaintenance for Api {
             }
             forecast::add_warnings(warnings);
         }
-        Ok(Response::new(self.start_operation(None, plan, &[]).await?))
+        Ok(Response::new(self.start_operation(None, Plan::NodeLeave(plan), &[]).await?))
     }
 }
 
@@ -164,6 +166,13 @@ pub(super) async fn perform(api: &Api, state: &ClusterState, effect: NodeEffect)
                 _ => None,
             });
             Ok(Reply::Images(images.collect()))
+        }
+        NodeEffect::CopyBackups { holder, keeper } => {
+            // `state` may be from before the keeper was enlisted.
+            let access = api.open_backup_store(&api.view(false).await?.state)?.on_holder(keeper);
+            let copy = v1::CopyHolderJob { holder: holder.to_string() };
+            let job = access.job(v1::backup_job::Operation::CopyHolder(copy));
+            Ok(Reply::Problem(api.host.run_backup_job(None, job).await.err().map(|failure| failure.message)))
         }
         NodeEffect::FetchImage(node, image) => {
             api.host.prefetch_image(&image, node).await?;

@@ -12,7 +12,6 @@ use nodectl_proto::rpc;
 use nodectl_proto::v1;
 use serde::Serialize;
 use std::time::Duration;
-use tonic::Code;
 
 /// The server waits up to a minute for an instance that is stopping.
 const CHANGE_WITHIN: Duration = Duration::from_secs(120);
@@ -231,15 +230,4 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
         out.next("nodectl volume export VOLUME --id ID files.tar, for the files of a container");
     }
     Ok(())
-}
-
-/// The names of the volumes in a tenant's trash.
-pub async fn deleted_names(tenant: &str, client: &Client) -> anyhow::Result<Vec<String>> {
-    let message = v1::ListVolumesRequest { tenant: tenant.to_owned(), ..Default::default() };
-    match client.volume_lifecycle().await?.list_deleted(request(message)).await {
-        Ok(reply) => Ok(reply.get_ref().volumes.iter().map(name_of).collect()),
-        // The caller's own request explains a tenant that is unknown or not the caller's.
-        Err(status) if matches!(status.code(), Code::NotFound | Code::PermissionDenied) => Ok(Vec::new()),
-        Err(status) => Err(from_status(status)),
-    }
 }

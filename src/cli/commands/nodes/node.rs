@@ -13,13 +13,14 @@ use crate::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plai
 use crate::views;
 use clap::{Args, Subcommand};
 use nodectl_model::cluster::addresses::public_ips;
-use nodectl_model::cluster::disposable;
+use nodectl_model::cluster::{disposable, own_leave};
+use nodectl_model::finding::{Finding, code};
 use nodectl_model::operation::Step;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
 use nodectl_proto::v1::{
-    ClusterStatusRequest, LabelNodeRequest, LeaveNodeRequest, ListNodesRequest, NodeView, Operation,
-    RemoveNodeRequest, SetNodeModeRequest,
+    ClusterStatusRequest, LabelNodeRequest, LeaveNodeRequest, ListNodesRequest, NodeStatus, NodeView,
+    Operation, RemoveNodeRequest, SetNodeModeRequest,
 };
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -113,9 +114,12 @@ pub struct LeaveArguments {
     /// Node to remove [default: the local node]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// Leave even if a volume cannot move; it stays on the machine, and its instances are stopped
+    /// Leave even if a volume, backups or the trash cannot move; they stay on the machine, and instances are stopped
     #[arg(long)]
     pub force: bool,
+    /// Consent to only this loss of data: CODE:SUBJECT, or CODE for all subjects (repeatable)
+    #[arg(long, value_name = "FINDING")]
+    pub accept: Vec<String>,
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
@@ -127,9 +131,12 @@ pub struct LeaveArguments {
 pub struct NodeRmArguments {
     /// Node name or ID
     pub node: String,
-    /// Do not ask before stranding the node's volumes
+    /// Consent to strand the node's volumes, backups and trash
     #[arg(short, long)]
     pub yes: bool,
+    /// Consent to only this loss of data: CODE:SUBJECT, or CODE for all subjects (repeatable)
+    #[arg(long, value_name = "FINDING")]
+    pub accept: Vec<String>,
     #[command(flatten)]
     pub output: OutputArguments,
 }
@@ -318,22 +325,27 @@ pub async fn label(args: NodeLabelArguments, client: Client) -> anyhow::Result<(
 
 pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let volumes = NodeVolumes::fetch(&args.node, &client).await?.without_replicated();
+    let losses = NodeVolumes::fetch(&args.node, &client).await?.removal_losses;
+    let status = client.cluster().await?.status(request(ClusterStatusRequest {})).await;
+    let nodes = status.map(|status| status.into_inner().nodes).unwrap_or_default();
+
     let message = RemoveNodeRequest { node: args.node.clone(), leaving: false };
     let mut consent = confirm::Consent::default();
-    // The server refuses to remove a node that is up.
-    if !volumes.is_empty() && !volumes.is_node_up() && !args.yes && confirm::is_interactive(&out) {
-        confirm::warn(&[volumes.summary()]);
+    // The server refuses to remove a node that is up, whatever the consent.
+    let mut listed = nodes.iter().filter_map(|view| view.node.as_ref());
+    let is_up = listed.any(|it| [&it.name, &it.id].contains(&&args.node) && it.status() == NodeStatus::Up);
+    if !is_up && !args.yes && !losses.lacking_consent(&args.accept).is_empty() {
+        if !confirm::is_interactive(&out) {
+            return Err(losses.refusal(&args.accept, "--yes"));
+        }
         let question = format!("remove {} anyway?", args.node);
         consent =
             confirm::plan(&client, rpc::nodes::REMOVE, &message, &question, confirm::no_warnings).await?;
     }
 
-    let status = client.cluster().await?.status(request(ClusterStatusRequest {})).await;
-    let nodes = status.map(|status| status.into_inner().nodes).unwrap_or_default();
-
     client.nodes().await?.remove(consent.attach(request(message))).await.map_err(from_status)?;
-    volumes.warn_stranded();
+    losses.warn_of_stranded_volumes(&args.node);
+    losses.warn_of_copies();
     warn_of_remaining_voters(&args.node, &nodes);
     if out.is_json() {
         return out.json(&views::NodeMode { node: args.node, changed: true, staying: None });
@@ -352,7 +364,8 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     if args.node.is_none()
         && let Some(worker) = super::own_leave::connect(&client).await?
     {
-        return super::own_leave::run(worker, args.force, &out).await;
+        let request = own_leave::Request { force: args.force, accepted: args.accept };
+        return super::own_leave::run(worker, request, &out).await;
     }
 
     let status =
@@ -374,20 +387,25 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
             .into());
     }
 
-    let all_volumes = NodeVolumes::fetch(&node, &client).await?;
+    let volumes = NodeVolumes::fetch(&node, &client).await?;
     // A forced leave also strands a volume whose move fails.
-    let may_keep_data = args.force && !all_volumes.is_empty();
-    let volumes = all_volumes.without_movable();
-    let asks = !volumes.is_empty() && !args.yes && confirm::is_interactive(&out);
-    let may_strand = asks || args.force;
-    if !volumes.is_empty() && !may_strand {
-        return Err(volumes.refusal());
+    let may_keep_data = args.force && !volumes.is_empty();
+    let losses = volumes.leave_losses;
+    let open = losses.lacking_consent(&args.accept);
+    let asks = !open.is_empty() && !args.yes && confirm::is_interactive(&out);
+    if !open.is_empty() && !asks && !args.force {
+        return Err(losses.refusal(&args.accept, "--force"));
     }
 
-    let message = LeaveNodeRequest { node: node.clone(), force: may_strand };
+    let mut message =
+        LeaveNodeRequest { node: node.clone(), force: args.force, accepted_findings: args.accept };
     let mut consent = confirm::Consent::default();
     if asks {
-        confirm::warn(&[volumes.obstacles(), vec![volumes.summary()]].concat());
+        // A volume that cannot move may hold back others, and keeps the node's backups in use.
+        message.force |= open.iter().any(|finding| finding.code == code::STRANDED_VOLUME);
+        if !message.force {
+            message.accepted_findings.extend(open.iter().map(Finding::id));
+        }
         let question = "leave anyway, and strand the data on that machine?";
         consent =
             confirm::plan(&client, rpc::node_maintenance::LEAVE, &message, question, confirm::no_warnings)
@@ -400,10 +418,10 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
         return Ok(ExitCode::from(INTERRUPTED));
     }
 
-    volumes.warn_stranded();
+    losses.warn_of_stranded_volumes(&node);
     warn_of_remaining_voters(&node, &status.nodes);
     super::rotate_keys::suggest_after_removal(&node, &status.nodes, &out);
-    report_left(&out, node, !volumes.is_empty() || may_keep_data)
+    report_left(&out, node, may_keep_data || !losses.lacking_consent(&[]).is_empty())
 }
 
 pub(super) fn report_left(out: &Out, node: String, may_keep_data: bool) -> anyhow::Result<ExitCode> {
@@ -413,7 +431,7 @@ pub(super) fn report_left(out: &Out, node: String, may_keep_data: bool) -> anyho
         out.line(format!("{node} has left the cluster; you can delete its data directory"))?;
     } else {
         out.line(format!(
-            "{node} has left the cluster; keep its data directory for as long as you need its volumes"
+            "{node} has left the cluster; keep its data directory for as long as you need its data"
         ))?;
     }
     Ok(ExitCode::SUCCESS)

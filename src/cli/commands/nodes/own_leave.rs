@@ -37,8 +37,8 @@ pub(super) async fn connect(client: &Client) -> anyhow::Result<Option<UnixStream
     }
 }
 
-pub(super) async fn run(mut stream: UnixStream, force: bool, out: &Out) -> anyhow::Result<ExitCode> {
-    stream.write_all(format!("{}\n", serde_json::to_string(&Request { force })?).as_bytes()).await?;
+pub(super) async fn run(mut stream: UnixStream, request: Request, out: &Out) -> anyhow::Result<ExitCode> {
+    stream.write_all(format!("{}\n", serde_json::to_string(&request)?).as_bytes()).await?;
 
     let mut lines = BufReader::new(stream).lines();
     loop {
@@ -56,7 +56,9 @@ pub(super) async fn run(mut stream: UnixStream, force: bool, out: &Out) -> anyho
         match serde_json::from_str(&line)? {
             Update::Progress(text) => out.note(plain(&text)),
             Update::Failed(reason) => return Err(Failure::new(plain(&reason)).into()),
-            Update::Left(node) => return report_left(out, node, force),
+            Update::Left(node) => {
+                return report_left(out, node, request.force || !request.accepted.is_empty());
+            }
         }
     }
 }

@@ -1,12 +1,15 @@
-//! Guards the commands that take a node out of the cluster, and with it the only copy of its volumes:
-//! `node leave`, `node rm` and `join --replace`.
+//! Shows the data that is lost when a node goes out of the cluster, for `node leave`, `node rm` and `join --replace`.
+//! The server decides what counts as a loss.
 
 use crate::client::{Client, request};
 use crate::commands::apps::volume_trash::volumes_phrase;
 use crate::confirm;
 use crate::failure::{Failure, from_status};
+use crate::output::plain;
 use crate::views;
+use nodectl_model::finding::{Finding, code};
 use nodectl_model::ids::NodeName;
+use nodectl_model::inventory;
 use nodectl_pki::Token;
 use nodectl_pki::mesh::dial_pinned;
 use nodectl_proto::v1;
@@ -18,9 +21,42 @@ pub struct NodeVolumes {
     node: String,
     views: Vec<v1::VolumeView>,
     databases: Vec<v1::NodeDatabase>,
-    /// Those of `views` that a leave copies to other nodes.
-    movable: Vec<v1::VolumeView>,
-    volume_obstacles: Vec<String>,
+    pub leave_losses: Losses,
+    pub removal_losses: Losses,
+}
+
+/// The findings of one way to remove a node.
+pub struct Losses(Vec<Finding>);
+
+impl Losses {
+    pub fn lacking_consent(&self, accepted: &[String]) -> Vec<Finding> {
+        self.0.iter().filter(|finding| finding.lacks_consent(accepted)).cloned().collect()
+    }
+
+    /// The error of a script that lacks a consent. `flag` consents to everything.
+    pub fn refusal(&self, accepted: &[String], flag: &str) -> anyhow::Error {
+        let message = inventory::refusal(&self.0, accepted, flag).unwrap_or_default();
+        Failure { findings: self.lacking_consent(accepted), ..Failure::new(plain(&message)) }.into()
+    }
+
+    /// Call after `node` was removed.
+    pub fn warn_of_stranded_volumes(&self, node: &str) {
+        let mut warnings = Vec::new();
+        for finding in self.0.iter().filter(|finding| finding.code == code::STRANDED_VOLUME) {
+            let text = format!(
+                "volume {} is stranded in the data directory of {node}: see `nodectl help volume adopt`",
+                finding.subject
+            );
+            warnings.push(Finding { text, ..finding.clone() }.sentence());
+        }
+        confirm::warn(&warnings);
+    }
+
+    /// Call after the node was removed, when the remedies no longer work.
+    pub fn warn_of_copies(&self) {
+        let copies = self.0.iter().filter(|finding| finding.code != code::STRANDED_VOLUME);
+        confirm::warn(&copies.map(|finding| finding.text.clone()).collect::<Vec<_>>());
+    }
 }
 
 impl NodeVolumes {
@@ -30,31 +66,19 @@ impl NodeVolumes {
         let reply = client.volume_lifecycle().await?.list_on_node(request(message)).await;
         let reply = reply.map_err(from_status)?.into_inner();
 
-        let movable = reply.movable_volumes.iter().filter_map(|at| reply.volumes.get(*at as usize));
         Ok(Self {
             node: node.to_owned(),
-            movable: movable.cloned().collect(),
             views: reply.volumes,
             databases: reply.databases,
-            volume_obstacles: reply.obstacles,
+            leave_losses: Losses(reply.leave_findings.iter().map(Finding::from).collect()),
+            removal_losses: Losses(reply.removal_findings.iter().map(Finding::from).collect()),
         })
     }
 
-    /// Leaves out the volumes and the members of databases that a leave moves to other nodes.
-    pub fn without_movable(mut self) -> Self {
-        self.views.retain(|view| !self.movable.contains(view));
-        self.databases.retain(|database| !self.movable.iter().any(|view| owns(database, view)));
-        self.without(|database| database.obstacle.is_empty())
-    }
-
     /// Leaves out the members of databases that have their data on other nodes too.
-    pub fn without_replicated(self) -> Self {
-        self.without(|database| database.survives_loss)
-    }
-
-    fn without(mut self, is_safe: fn(&v1::NodeDatabase) -> bool) -> Self {
-        self.views.retain(|view| !self.databases.iter().any(|it| is_safe(it) && owns(it, view)));
-        self.databases.retain(|database| !is_safe(database));
+    pub fn without_replicated(mut self) -> Self {
+        self.views.retain(|view| !self.databases.iter().any(|it| it.survives_loss && owns(it, view)));
+        self.databases.retain(|database| !database.survives_loss);
         self
     }
 
@@ -68,45 +92,6 @@ impl NodeVolumes {
 
     pub fn is_empty(&self) -> bool {
         self.views.is_empty()
-    }
-
-    pub fn is_node_up(&self) -> bool {
-        self.views.iter().any(|view| view.node_is_up)
-    }
-
-    /// Explains why each database cannot follow a leave.
-    pub fn obstacles(&self) -> Vec<String> {
-        let describe = |it: &v1::NodeDatabase| {
-            format!("database {} cannot move off {}: {}", qualified_name(it), self.node, it.obstacle)
-        };
-        self.databases.iter().filter(|it| !it.obstacle.is_empty()).map(describe).collect()
-    }
-
-    /// The error of a `leave` that would strand these volumes.
-    pub fn refusal(&self) -> anyhow::Error {
-        if let Some(obstacle) = self.obstacles().first() {
-            return Failure::new(format!("not removed: {obstacle}"))
-                .hint("--force leaves anyway, and strands the data on that machine")
-                .into();
-        }
-        let reasons = [vec![self.summary()], self.volume_obstacles.clone()].concat();
-        Failure::new(format!("not removed: {}", reasons.join("; ")))
-            .hint(
-                "keep the data with `nodectl volume move` or delete it with `nodectl volume rm`\n\
-                 --force leaves anyway, and strands the data on that machine",
-            )
-            .into()
-    }
-
-    /// Call after the node was removed.
-    pub fn warn_stranded(&self) {
-        let warning = |name: &String| {
-            format!(
-                "volume {name} is stranded: its only copy is in the data directory of {}; see `nodectl help volume adopt`",
-                self.node
-            )
-        };
-        confirm::warn(&self.names().iter().map(warning).collect::<Vec<_>>());
     }
 
     pub fn summary(&self) -> String {

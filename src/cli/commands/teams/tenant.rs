@@ -4,7 +4,6 @@ use super::grants;
 use super::limits::LimitArguments;
 use super::user::RoleArgument;
 use crate::client::{Client, request};
-use crate::commands::apps::volume_trash;
 use crate::commands::nodes::{enrol, token};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
@@ -45,9 +44,12 @@ pub enum TenantVerb {
 pub struct TenantArguments {
     /// Tenant name
     name: String,
-    /// Do not ask before deleting the volumes in its trash
+    /// Do not ask, and consent to lose its trash and its backups in the built-in store
     #[arg(short, long)]
     yes: bool,
+    /// Consent to only this loss of data: CODE:SUBJECT, or CODE for all subjects (repeatable)
+    #[arg(long, value_name = "FINDING")]
+    accept: Vec<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -151,14 +153,15 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
 
 async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let deleted = volume_trash::deleted_names(&args.name, client).await?;
-    let is_asked = !deleted.is_empty() && !args.yes && confirm::is_interactive(&out);
+    let is_asked = !args.yes && confirm::is_interactive(&out);
+    let accepted_findings =
+        if args.yes || is_asked { nodectl_proto::consent::of_all_losses() } else { args.accept };
     let question = format!("remove tenant {}?", args.name);
 
     let channel = client.channel().await?;
     let mut consent = confirm::Consent::default();
-    if is_member(client).await? {
-        let message = v1::RemoveOwnTenantRequest { tenant: args.name.clone() };
+    let reply = if is_member(client).await? {
+        let message = v1::RemoveOwnTenantRequest { tenant: args.name.clone(), accepted_findings };
         if is_asked {
             consent = confirm::plan(
                 client,
@@ -169,21 +172,20 @@ async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
             )
             .await?;
         }
-        SelfServiceClient::new(channel)
-            .remove_tenant(consent.attach(request(message)))
-            .await
-            .map_err(from_status)?;
+        SelfServiceClient::new(channel).remove_tenant(consent.attach(request(message))).await
     } else {
-        let message = v1::RemoveTenantRequest { name: args.name.clone() };
+        let message = v1::RemoveTenantRequest { name: args.name.clone(), accepted_findings };
         if is_asked {
             consent = confirm::plan(client, rpc::tenants::REMOVE, &message, &question, confirm::no_warnings)
                 .await?;
         }
-        TenantsClient::new(channel).remove(consent.attach(request(message))).await.map_err(from_status)?;
-    }
+        TenantsClient::new(channel).remove(consent.attach(request(message))).await
+    };
 
-    let warning = |name: &String| format!("volume {name} is deleted from the trash for good");
-    confirm::warn(&deleted.iter().map(warning).collect::<Vec<_>>());
+    let findings = reply.map_err(from_status)?.into_inner().findings;
+    if !is_asked {
+        confirm::warn(&findings.into_iter().map(|finding| finding.text).collect::<Vec<_>>());
+    }
     if out.is_json() {
         return out.json(&views::RemovedTenant { name: args.name });
     }

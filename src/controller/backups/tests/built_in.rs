@@ -8,7 +8,7 @@ use nodectl_model::cluster::records::BACKUP_STORE;
 use std::sync::Arc;
 
 impl Cluster {
-    fn with_built_in_store() -> Self {
+    pub(super) fn with_built_in_store() -> Self {
         let mut cluster = Self::new("'data:/data'");
         cluster.change_store(Store::built_in("own".into()));
         cluster.work();
@@ -23,11 +23,11 @@ impl Cluster {
         self.act(Action::ChangeSettings(vec![BACKUP_STORE.set(STORE_KEY, &self.store)]));
     }
 
-    fn holder(&self) -> NodeId {
+    pub(super) fn holder(&self) -> NodeId {
         self.world.state.backup_holder(self.home("data")).unwrap()
     }
 
-    fn edit_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
+    pub(super) fn edit_node(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
         change(Arc::make_mut(self.world.state.nodes.get_mut(&id).unwrap()));
     }
 

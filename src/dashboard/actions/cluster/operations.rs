@@ -49,8 +49,9 @@ fn leave(form: &mut Form) -> Declared {
     form.name("Remove", &node, "node leave");
     form.option("--node", &node);
     form.confirm_by_typing(&node);
-    let force = form.consent("--force", "Strand the data of the volumes that cannot move");
-    Ok(operate(rpc::node_maintenance::LEAVE, v1::LeaveNodeRequest { node, force }, "Started"))
+    let force = form.consent("--force", "Give up the volumes, backups and trash that cannot move");
+    let request = v1::LeaveNodeRequest { node, force, accepted_findings: Vec::new() };
+    Ok(operate(rpc::node_maintenance::LEAVE, request, "Started"))
 }
 
 fn remove_dead_node(form: &mut Form) -> Declared {

@@ -69,12 +69,16 @@ fn remove(form: &mut Form) -> Declared {
         true => Outcome::Moved(message, scope::url(other.unwrap_or("default"), "tenants")),
         false => Outcome::Done(message),
     };
-    Ok(match identity.is_administrator {
-        true => call(rpc::tenants::REMOVE, v1::RemoveTenantRequest { name }, |_| outcome),
-        false => {
-            call(rpc::self_service::REMOVE_TENANT, v1::RemoveOwnTenantRequest { tenant: name }, |_| outcome)
-        }
-    })
+
+    // The dialog has shown the losses, and the user has typed the name.
+    let accepted_findings = nodectl_proto::consent::of_all_losses();
+    if identity.is_administrator {
+        return Ok(call(rpc::tenants::REMOVE, v1::RemoveTenantRequest { name, accepted_findings }, |_| {
+            outcome
+        }));
+    }
+    let request = v1::RemoveOwnTenantRequest { tenant: name, accepted_findings };
+    Ok(call(rpc::self_service::REMOVE_TENANT, request, |_| outcome))
 }
 
 async fn set_self_service(form: &mut Form) -> Declared {

@@ -207,20 +207,6 @@ impl ClusterState {
         notes
     }
 
-    /// The entries in a running node's trash that may have writes which exist nowhere else.
-    pub fn irreplaceable_trash_on(&self, node: NodeId) -> Vec<Arc<DeletedVolume>> {
-        let is_last_copy = |deleted: &Arc<DeletedVolume>| {
-            let key = &deleted.record.key;
-            self.volumes.get(key).is_some_and(|live| self.is_volume_lost(live))
-                && self.best_fallback(key, self.now).is_some_and(|it| it.kind == Kind::Trash(deleted.clone()))
-        };
-        self.deleted_volumes(self.now)
-            .filter(|it| it.record.node == node && !it.was_missing && self.outage_of(node).is_none())
-            .filter(|it| it.is_protected || is_last_copy(it))
-            .cloned()
-            .collect()
-    }
-
     /// Whether an instance reports that the volume is not on its node's disk.
     pub fn is_volume_missing(&self, record: &VolumeRecord) -> bool {
         self.user_of(record).is_some_and(|user| record.is_reported_missing(user))

@@ -79,6 +79,10 @@ impl Cluster {
     }
 }
 
+fn losses(state: &ClusterState, node: NodeId) -> Vec<String> {
+    state.losses(&crate::inventory::Removal::Node(node), state.now).iter().map(|it| it.id()).collect()
+}
+
 fn selection() -> Selection {
     let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
     Selection { app, name: "data".into(), slot: None, id: None }
@@ -322,14 +326,15 @@ fn original_of_a_moved_volume_is_the_fallback_when_the_new_node_dies() {
     let mut cluster = Cluster::with_two_nodes(6);
     let record = VolumeRecord { node: NodeId(2), ..cluster.create() };
     let key = record.key.clone();
+    cluster.state.now = record.created_at;
     cluster.change(VolumeChange::Move(vec![StagedCopy { record, app_modified: 0 }])).unwrap();
-    assert!(cluster.state.irreplaceable_trash_on(NODE).is_empty());
+    assert!(losses(&cluster.state, NODE).is_empty());
 
     cluster.apply(Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down }).unwrap();
     let state = &cluster.state;
     let command = state.best_fallback(&key, state.now).unwrap().restore_command(state);
     assert_eq!(command.unwrap(), "nodectl volume undelete shop/data.1 --id 5 --replace");
-    assert_eq!(state.irreplaceable_trash_on(NODE).len(), 1);
+    assert_eq!(losses(state, NODE), ["lost-last-copy:shop/data.1"]);
 }
 
 #[test]

@@ -28,11 +28,15 @@ impl Client {
     }
 
     fn request(&self, action: Action, path: &str) -> Request {
+        let path = match (self.address.directory.as_str(), path) {
+            ("", path) | (path, "") => path.to_owned(),
+            (directory, path) => format!("{directory}/{path}"),
+        };
         Request {
             holder: self.address.holder.clone(),
             server: self.address.server.clone(),
             action: action.into(),
-            path: path.to_owned(),
+            path,
             uses_reserve: self.uses_reserve,
             ..Request::default()
         }

@@ -8,6 +8,7 @@
 
 pub(super) mod client;
 mod disk;
+pub(super) mod handover;
 
 use crate::run::Context;
 use crate::state::source::StateSource;

@@ -3,6 +3,7 @@
 use super::process::{EXIT_GRACE, Files, Order, Request, Response, to_line};
 use super::{database, progress};
 use crate::storage::built_in::client::Client;
+use crate::storage::built_in::handover;
 use nodectl_backup::postgres::BackupEnd;
 use nodectl_backup::{
     Consistency, Error, Key, NoWriters, Options, Pause, Repository, Retention, S3Settings, Snapshot, Source,
@@ -138,6 +139,12 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
             reply.warnings.extend(pruned.warning);
             reply.protected = pruned.protected;
         }
+        Operation::CopyHolder(job) => {
+            let source =
+                Client::new(v1::BackupJobStore { holder: job.holder.clone(), ..settings.clone() }, false);
+            handover::copy(&source, &Client::new(settings.clone(), false), &job.holder)?;
+        }
+        Operation::SweepKeeper(job) => handover::sweep(&Client::new(settings.clone(), false), &job.kept)?,
         Operation::Database(job) => {
             let stop_backup = || node.stop_backup();
             snapshots =

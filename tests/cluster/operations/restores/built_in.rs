@@ -172,3 +172,92 @@ fn backups_that_were_turned_off_before_the_first_volume_stay_off() {
         host.wait_for("backups show", "shop/data.1 ok");
     });
 }
+
+#[test]
+fn node_and_tenant_go_only_with_consent_to_lose_their_trash() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let worker = lab.join(2, &server, "--worker");
+        server.ok("backups off");
+        server.ok("node cordon m1");
+        server.ok("tenant add billing");
+        server.ok("--tenant billing image load image.tar");
+        server.deploy("shop", "volumes = ['data:/www']");
+        server.ok("--tenant billing deploy -f app.toml");
+        server.ok("app rm shop --volumes --yes");
+        server.ok("--tenant billing app rm shop --volumes --yes");
+        server.wait_for("volume ls --deleted", "shop/data.1");
+        server.wait_for_error(
+            "tenant rm billing",
+            "add --yes, or only --accept lost-trash:billing/shop/data.1",
+        );
+        assert_contains(
+            &server.ok("tenant rm billing --yes 2>&1"),
+            "billing/shop/data.1 was to stay in the trash",
+        );
+
+        for refusal in [server.fails("node leave --node m2 --yes"), worker.fails("node leave")] {
+            assert_contains(&refusal, "volume shop/data.1 was to stay in the trash of m2");
+            assert_contains(&refusal, "add --force, or only --accept lost-trash:shop/data.1");
+        }
+        assert_contains(&worker.ok("node leave --accept lost-trash:shop/data.1"), "keep its data directory");
+    });
+}
+
+#[test]
+fn dead_node_with_a_volume_is_removed_only_with_consent() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let worker = lab.join(2, &server, "--worker");
+        server.ok("node cordon m1");
+        server.deploy("shop", "volumes = ['data:/www']");
+        server.wait_for("backups run shop", "backed up");
+        drop(worker);
+        server.wait_for("node ls", "m2 down");
+
+        let refusal = server.fails("node rm m2");
+        assert_contains(&refusal, "m2 has the only copy of volume shop/data.1");
+        assert_contains(&refusal, "backups restore shop/data.1 --id");
+        assert_contains(&server.ok("node rm m2 --yes 2>&1"), "volume shop/data.1 is stranded");
+    });
+}
+
+#[test]
+fn older_backups_follow_two_holders_that_leave() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let server = lab.init("");
+        let second = lab.join(2, &server, "--worker");
+        server.ok("node cordon m2");
+        lose_and_restore(&server, &image, || {
+            assert!(has_backup_files(&second, "volumes") && has_backup_files(&second, "databases"));
+            let third = lab.join(3, &server, "--worker");
+            server.ok("node cordon m3");
+            assert_contains(&server.ok("node leave --node m2"), "you can delete its data directory");
+            assert!(has_backup_files(&third, "former"));
+            server.ok("node leave --node m3");
+        });
+    });
+}
+
+#[test]
+fn holder_stays_if_its_backups_fit_nowhere() {
+    with_lab(|lab| {
+        let mut server = lab.boot(1);
+        mount_disk(&server, 400);
+        server.start("init --zone z1");
+        server.ok("image load image.tar");
+        let _worker = lab.join(2, &server, "--worker");
+        server.ok("node cordon m2");
+        server.deploy("shop", "volumes = ['data:/www']");
+        server.ok("exec shop -- sh -c 'busybox head -c 90000000 /dev/urandom >/www/video'");
+        server.wait_for("backups run shop", "backed up");
+        server.ok("exec shop -- busybox rm /www/video");
+
+        let refusal = server.fails("node leave --node m2");
+        assert_contains(&refusal, "m1 cannot take the backups");
+        assert_contains(&refusal, "--accept lost-backup:shop/data.1");
+        assert_eq!(server.shell("find d1/backup-store/former -type f | wc -l").trim(), "0");
+        server.ok("node leave --node m2 --accept lost-backup");
+    });
+}

@@ -103,6 +103,7 @@ impl Operations {
             NodeEffect::ListVoters => Reply::Voters(Vec::new()),
             NodeEffect::ListImageCopies => Reply::Images(Vec::new()),
             NodeEffect::FetchImage(..) => Reply::Done,
+            NodeEffect::CopyBackups { .. } => Reply::Problem(None),
         })
     }
 

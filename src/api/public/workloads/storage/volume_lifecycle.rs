@@ -13,7 +13,10 @@ use nodectl_model::app::volume::copies::Kind;
 use nodectl_model::app::volume::trash::{DeletedVolume, Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
+use nodectl_model::finding::{Finding, code};
 use nodectl_model::ids::AppKey;
+use nodectl_model::inventory::Removal;
+use nodectl_operations::node_leave;
 use nodectl_proto::v1;
 use nodectl_scheduler::standby::last_copies_on;
 use nodectl_scheduler::volume_drain::{Group, groups_on};
@@ -162,18 +165,19 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
     ) -> Result<Response<v1::NodeVolumesReply>, Status> {
         let state = self.view(false).await?.state;
         let node = nodes::find(&state, &request.get_ref().node)?;
-        let last_copies = last_copies_on(&state, node.id);
-        let records = state.volumes_on(node.id).map(|record| &**record).chain(&last_copies);
-        let trash = state.irreplaceable_trash_on(node.id);
-        let records = records.chain(trash.iter().map(|deleted| &deleted.record));
+        let leave_findings = node_leave::losses(&state, &node_leave::plan(&state, node, false));
+        let removal_findings = state.losses(&Removal::Node(node.id), state.now);
+
+        let last_copies = leave_findings.iter().filter(|finding| finding.code == code::LOST_LAST_COPY);
+        let standbys = last_copies_on(&state, node.id);
+        let records = state.volumes_on(node.id).map(|record| &**record).chain(&standbys);
         let volumes = records.map(|record| shown(&state, record)).collect();
         let unmovable_instances = u32::try_from(unmovable_instances(&state, node.id)).unwrap_or(u32::MAX);
         let databases = crate::public::cluster::database_losses::on_node(&state, node.id);
 
         let mut groups = groups_on(&state, node);
         let mut obstacles: Vec<String> = groups.iter().filter_map(Group::obstacle).collect();
-        obstacles.extend(last_copies.iter().map(|record| volume_warnings::last_copy(&node.name, record)));
-        obstacles.extend(trash.iter().map(|deleted| volume_warnings::irreplaceable(&node.name, deleted)));
+        obstacles.extend(last_copies.map(Finding::sentence));
         groups.retain(|group| group.obstacle().is_none());
         let mut movable_volumes = Vec::new();
         for (position, record) in (0_u32..).zip(state.volumes_on(node.id)) {
@@ -187,6 +191,8 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
             databases,
             movable_volumes,
             obstacles,
+            leave_findings: leave_findings.iter().map(v1::Finding::from).collect(),
+            removal_findings: removal_findings.iter().map(v1::Finding::from).collect(),
         }))
     }
 

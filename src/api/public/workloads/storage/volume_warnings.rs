@@ -7,7 +7,6 @@ use nodectl_model::app::volume::copies::program;
 use nodectl_model::finding::{self, Finding, Means};
 use nodectl_model::ids::{AppKey, NodeName};
 use nodectl_model::task::Task;
-pub(crate) use nodectl_operations::node_leave::{irreplaceable, last_copy};
 use nodectl_scheduler::standby::{groups, last_copies_on};
 use std::collections::BTreeSet;
 use std::sync::Arc;
