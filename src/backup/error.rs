@@ -24,7 +24,12 @@ pub enum Error {
     #[error("could not reach the backup store {store}: {cause}")]
     Unreachable { store: String, cause: String },
     #[error("the backup store {store} is full ({cause}): free some space, or keep fewer backups")]
-    Full { store: String, cause: String },
+    Full {
+        store: String,
+        cause: String,
+        /// The built-in store's share of its disk, if that is the limit that it has reached.
+        exceeded_share_bytes: Option<u64>,
+    },
     /// A file exists, so it is not damage, but the store does not hand it out.
     #[error("a file in the backup store {store} cannot be read now: {cause}")]
     Unavailable { store: String, cause: String },

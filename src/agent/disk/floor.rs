@@ -36,11 +36,15 @@ impl Floor {
         Self { bytes: Some(bytes) }
     }
 
+    /// The floor on a disk of `total_bytes`; zero if it is off.
+    pub fn bytes_on(self, total_bytes: u64) -> u64 {
+        self.bytes.unwrap_or((total_bytes / 100 * BYTES_PERCENT).min(BYTES_MAX))
+    }
+
     /// The levels of bytes and of inodes, on the file system of `path`.
     pub(super) fn levels(self, path: &Path) -> io::Result<[Level; 2]> {
         let stat = rustix::fs::statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        let default_bytes = (bytes(stat.f_blocks) / 100 * BYTES_PERCENT).min(BYTES_MAX);
         let inodes =
             if self.bytes == Some(0) { 0 } else { (stat.f_files / 100 * INODES_PERCENT).min(INODES_MAX) };
 
@@ -49,7 +53,7 @@ impl Floor {
                 resource: Resource::Bytes,
                 free: bytes(stat.f_bavail),
                 used: bytes(stat.f_blocks.saturating_sub(stat.f_bfree)),
-                floor: self.bytes.unwrap_or(default_bytes),
+                floor: self.bytes_on(bytes(stat.f_blocks)),
             },
             Level {
                 resource: Resource::Inodes,

@@ -194,6 +194,14 @@ impl Repository {
         content.ok_or_else(|| self.corrupt(format!("wal/{} is missing or damaged", chunk.name())))
     }
 
+    pub(super) fn write_chunk(&self, chunk: &Chunk, content: &[u8]) -> Result<()> {
+        self.put_sealed(&chunk.name(), content)
+    }
+
+    pub(super) fn delete_chunk(&self, chunk: &Chunk) -> Result<()> {
+        self.store.delete(&format!("{}/{}", self.wal_path(), chunk.name()))
+    }
+
     /// Deletes the base backups in `forget`, and the WAL that precedes the remaining ones. If none remains,
     /// the whole archive is deleted.
     ///
@@ -235,7 +243,7 @@ impl Repository {
         Ok(text.and_then(|text| History::parse(timeline, &String::from_utf8_lossy(&text))))
     }
 
-    fn wal_path(&self) -> String {
+    pub(super) fn wal_path(&self) -> String {
         format!("{}/wal", self.path)
     }
 

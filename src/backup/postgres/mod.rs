@@ -13,6 +13,7 @@ mod chunks;
 pub(crate) mod data;
 mod fork;
 mod history;
+mod points;
 mod records;
 mod recover;
 mod stream;
@@ -20,6 +21,7 @@ mod windows;
 
 pub use chunks::{Progress, Upload};
 pub use data::{BackupEnd, DataDirectory};
+pub use points::{ArchiveSize, Point};
 pub use recover::{ArchiveSurvey, Recovery, Restored};
 pub use windows::{Base, Window};
 

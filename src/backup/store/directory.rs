@@ -25,7 +25,9 @@ impl Directory {
     fn error(&self, action: &str, path: &str, error: &io::Error) -> Error {
         let (store, cause) = (self.root.display().to_string(), error.to_string());
         match error.kind() {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Error::Full { store, cause },
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                Error::Full { store, cause, exceeded_share_bytes: None }
+            }
             ErrorKind::NotFound if !self.root.exists() => {
                 Error::NoStore { store, cause: "the directory does not exist on this node".into() }
             }

@@ -364,7 +364,7 @@ fn classify(store: String, causes: &[String]) -> Option<Error> {
             Error::Protected { store, cause }
         }
         _ if status == 507 || is_about(&["quota", "storagefull", "cap exceeded", "no space"]) => {
-            Error::Full { store, cause }
+            Error::Full { store, cause, exceeded_share_bytes: None }
         }
         _ if is_about(&["timetooskewed"]) => {
             Error::Failed(format!("the backup store {store} refused a request: this node's clock is wrong"))

@@ -1,7 +1,7 @@
 //! Archives, restores and forks a real Postgres.
 
 use super::*;
-use crate::postgres::{ArchiveSurvey, BackupEnd, DataDirectory, Position, Progress, Recovery, Upload};
+use crate::postgres::{ArchiveSurvey, BackupEnd, DataDirectory, Point, Position, Progress, Recovery, Upload};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
@@ -79,6 +79,36 @@ fn removed_wal_is_a_gap_and_expiry_keeps_the_later_window() {
     let last = fixture.repository.survey_archive().unwrap().bases.remove(0);
     fixture.repository.expire_archive(&[last.id]).unwrap();
     assert_eq!(server.upload(&fixture, Some(end)), Progress::Foreign);
+}
+
+#[test]
+fn point_of_an_idle_database_outlasts_the_wal_of_its_migration() {
+    let Some((fixture, server)) = start() else { return };
+    let mut end = server.archive(&fixture, None);
+    server.back_up(&fixture);
+    server.query("insert into rows values (1)");
+    end = server.archive(&fixture, Some(end));
+    server.query("select pg_sleep(0.01)");
+    let point = Point { end, time_ms: server.now_us() / 1000 };
+
+    server.query("select pg_sleep(0.01); delete from rows");
+    for _ in 0..3 {
+        server.query("insert into rows values (7); select pg_switch_wal()");
+    }
+    end = server.archive(&fixture, Some(end));
+    assert_eq!(fixture.repository.delete_wal_after(point).unwrap(), 0, "no later base backup exists");
+    server.back_up(&fixture);
+    server.query("insert into rows values (9)");
+    server.archive(&fixture, Some(end));
+
+    assert!(fixture.repository.delete_wal_after(point).unwrap() >= 2);
+    fixture.repository.cover_points(&[point]).unwrap();
+    assert_eq!(fixture.repository.survey_archive().unwrap().windows.len(), 2);
+    for (at_us, rows) in [(point.time_ms * 1000, "0 1"), (u64::MAX, "7 7 7 9")] {
+        let volume = fixture.new_directory();
+        let restored = fixture.repository.restore_database(at_us, true, &volume, DATA, 0).unwrap();
+        assert_eq!(Server::recover(&volume, restored.recovery).query(ROWS), rows);
+    }
 }
 
 #[test]

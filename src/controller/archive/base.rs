@@ -1,7 +1,8 @@
 //! Makes base backups when they are due, and deletes those that no retained time needs.
 
-use super::catalogue::{self, RETENTION_LABEL};
-use super::{AUTHOR, Archiver, RETRY_INTERVAL, Subject, next_failure, notice};
+use super::catalogue::{self, RETENTION_LABEL, Survey};
+use super::shortening::{self, Shortening};
+use super::{AUTHOR, Archiver, RETRY_INTERVAL, Subject, next_failure, notice, operation};
 use crate::backups::Access;
 use crate::backups::built_in::is_too_large;
 use crate::backups::series::retry_at_ms;
@@ -146,8 +147,9 @@ impl Archiver {
             .and_then(|database| Some((database.id.clone(), state.database_archive(database)?.path)));
         let live_path = live.as_ref().map(|(_, path)| path.as_str());
         let now_ms = self.store.now().unix_ms;
-        shorten_on_full_holders(&state, key, &mut bases, now_ms);
         let mut expired = expendable(&mut bases, live_path, now_ms);
+        shorten_on_full_holders(&state, key, &mut bases, now_ms);
+        let unwanted = expendable(&mut bases, live_path, now_ms);
         if let Some((path, base)) =
             bases.last().filter(|it| state.database(key).is_none() && is_abandoned(it, now_ms))
         {
@@ -157,13 +159,53 @@ impl Archiver {
         without_base.retain(|path| Some(path.as_str()) != live_path);
         expired.extend(without_base.into_iter().map(|path| (path, Vec::new())));
 
-        for (path, forget) in expired {
-            let kept = bases.iter().find(|(other, base)| *other == path && !forget.contains(&base.id));
-            let earliest_ms = kept.map(|(_, base)| base.time_ms);
+        // A gap that has opened since the last pass may have cut a restore point off.
+        for path in unwanted.keys().map(String::as_str).chain(live_path) {
+            expired.entry(path.to_owned()).or_default();
+        }
+
+        for (path, mut forget) in expired {
+            let own: Vec<&StoredSnapshot> =
+                bases.iter().filter(|(other, _)| *other == path).map(|(_, base)| base).collect();
+            let points = shortening::points_in(&state, &path, self.store.now());
+            let mut early = Shortening::default();
+            if let Some(unwanted) =
+                unwanted.get(&path).filter(|ids| ids.iter().any(|id| !forget.contains(id)))
+                && self.makes_room(&state, &access, &path, unwanted.len()).await?
+            {
+                early = shortening::plan(&own, unwanted, &points);
+                early.forget.retain(|id| !forget.contains(id));
+                forget.extend(early.forget.iter().cloned());
+            }
+            let is_live = Some(path.as_str()) == live_path;
+            // An archive without a base backup is deleted, unless it is waiting for its first.
+            let has_work = if own.is_empty() { !is_live } else { !forget.is_empty() || !points.is_empty() };
+            if !has_work {
+                continue;
+            }
+
+            let earliest_ms = own.iter().find(|base| !forget.contains(&base.id)).map(|base| base.time_ms);
             if !forget.is_empty() {
                 tracing::info!(database = %key, path, count = forget.len(), "deleting expired base backups");
             }
-            self.write_job(&path, None, Work::Expire(v1::ExpireArchiveJob { forget })).await?;
+            let points = points.iter().map(|point| point.position).collect();
+            let job = v1::ExpireArchiveJob { forget, points, gap_after: early.gap_after };
+            let reply = self.write_job(&path, None, Work::Expire(job)).await?;
+
+            let gap_after = early.gap_after.filter(|_| reply.database.is_some_and(|it| it.has_made_gap));
+            if let Some(point) = gap_after
+                && let Err(error) = self.note_gap(key, &access, &path, point.time_ms).await
+            {
+                tracing::warn!(%error, database = %key, "could not record the gap after a restore point");
+            }
+            if gap_after.is_some() || !early.forget.is_empty() {
+                let message = format!(
+                    "backups of database {key} were deleted early, because the built-in store is over its share: \
+                     `nodectl db backups {key}` shows the times that remain"
+                );
+                let action = Action::Record { changes: Vec::new(), notices: vec![notice(key, message)] };
+                let _ = self.store.propose(AUTHOR, action).await;
+            }
 
             match &live {
                 Some((id, live_path)) if *live_path == path => {
@@ -172,6 +214,45 @@ impl Archiver {
                 }
                 _ => self.note_shortened(&path, earliest_ms).await,
             }
+        }
+        Ok(())
+    }
+
+    /// Whether it is of use to give up the WAL and `count` base backups of the archive at `path`.
+    async fn makes_room(
+        &self,
+        state: &ClusterState,
+        access: &Access,
+        path: &str,
+        count: usize,
+    ) -> Result<bool, BackupJobFailure> {
+        let Some(holder) = built_in::holder_in(path) else { return Ok(false) };
+        let survey = operation(path, None, None, Work::Survey(v1::SurveyArchiveJob { measures: true }));
+        let reply = self.runner.run_job(None, access.unchecked_job(survey)).await?;
+
+        let size = reply.database.unwrap_or_default();
+        let bytes_per_base = size.base_bytes / reply.snapshots.len().max(1) as u64;
+        Ok(state.makes_room_on(holder, size.wal_bytes + bytes_per_base * count as u64))
+    }
+
+    /// Keeps the gap after the restore point at `point_ms` from being reported as damage.
+    async fn note_gap(
+        &self,
+        key: &AppKey,
+        access: &Access,
+        path: &str,
+        point_ms: u64,
+    ) -> Result<(), BackupJobFailure> {
+        let Some(id) = self.store.view().state.database(key).map(|database| database.id.clone()) else {
+            return Ok(());
+        };
+        let survey = Survey::of(path.to_owned(), self.runner.run_job(None, Survey::job(access, path)).await?);
+        if let Some(window) = survey.windows.iter().find(|it| (it.from_ms..=it.until_ms).contains(&point_ms))
+        {
+            let change = |archive: &mut Archive| {
+                archive.known_holes_ms.insert(window.until_ms);
+            };
+            self.update(&(key.clone(), id), path, &change).await;
         }
         Ok(())
     }

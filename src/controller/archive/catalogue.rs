@@ -100,7 +100,7 @@ pub struct Description {
 impl Survey {
     /// The job whose reply [`Survey::of`] reads.
     pub fn job(access: &Access, path: &str) -> v1::BackupJob {
-        access.unchecked_job(operation(path, None, None, Work::Survey(v1::SurveyArchiveJob {})))
+        access.unchecked_job(operation(path, None, None, Work::Survey(v1::SurveyArchiveJob::default())))
     }
 
     pub fn of(path: String, reply: v1::BackupJobReply) -> Self {
@@ -131,7 +131,12 @@ impl Survey {
     /// The job that deletes the whole archive.
     pub fn deletion(&self, access: &Access) -> v1::BackupJob {
         let forget = self.bases.iter().map(|base| base.id.clone()).collect();
-        access.job(operation(&self.path, None, None, Work::Expire(v1::ExpireArchiveJob { forget })))
+        access.job(operation(
+            &self.path,
+            None,
+            None,
+            Work::Expire(v1::ExpireArchiveJob { forget, ..Default::default() }),
+        ))
     }
 }
 

@@ -10,6 +10,7 @@ mod keepers;
 mod orphans;
 mod rehearse;
 mod restore_point;
+mod shortening;
 mod verify;
 mod wal;
 
@@ -306,11 +307,16 @@ impl Archiver {
         let job = access.job(operation(path, member, None, work));
         let outcome = self.runner.run_job(member.map(|member| member.node), job).await;
 
-        let is_full = outcome.as_ref().is_err_and(|it| it.kind() == v1::backup_job_failure::Kind::StoreFull);
-        if let Some(holder) = built_in::holder_in(path).filter(|_| is_full && member.is_some()) {
-            let change = self.store.view().state.note_full_holder(holder, self.store.now().unix_ms);
-            if let Some(change) = change
-                && let Err(error) = self.store.propose(AUTHOR, Action::ChangeSettings(vec![change])).await
+        if let Some(holder) = built_in::holder_in(path)
+            && let Err(failure) = &outcome
+            && failure.exceeded_share_bytes > 0
+            && member.is_some()
+        {
+            let now_ms = self.store.now().unix_ms;
+            let changes =
+                self.store.view().state.note_full_holder(holder, failure.exceeded_share_bytes, 0, now_ms);
+            if !changes.is_empty()
+                && let Err(error) = self.store.propose(AUTHOR, Action::ChangeSettings(changes)).await
             {
                 tracing::warn!(%error, "could not record that the built-in store is full");
             }

@@ -59,7 +59,9 @@ impl Archiver {
 
         tracing::info!(path, "deleting the expired archive of a removed tenant");
         let forget = bases.into_iter().map(|base| base.id).collect();
-        self.write_job(path, None, Work::Expire(v1::ExpireArchiveJob { forget })).await.map(drop)
+        self.write_job(path, None, Work::Expire(v1::ExpireArchiveJob { forget, ..Default::default() }))
+            .await
+            .map(drop)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Starts the built-in store, and chooses the backups that it gives up to stay small.
 
+use super::plan::{Job, Work};
 use super::retention::expendable;
 use super::series::Series;
 use nodectl_base::clock;
@@ -7,7 +8,11 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::backup::built_in::{PASSWORD_KEY, RETENTION_MS, RETENTION_WHEN_FULL_MS, holder_in};
 use nodectl_model::backup::{Backup, Credentials, Failure, STORE_KEY, Store};
-use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::cluster::settings::{SettingChange, SettingWrite};
+use nodectl_model::inventory;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1::BackupJobFailure;
+use std::collections::BTreeSet;
 
 /// About eight minutes of retries, in which old backups are deleted.
 const ATTEMPTS_WHEN_FULL: u32 = 5;
@@ -66,34 +71,70 @@ pub(super) fn abandoned(state: &ClusterState, series: &Series, now_ms: u64) -> V
     backups.into_iter().map(|backup| backup.id).collect()
 }
 
-/// The ids of the backups to give up on a full holder. Only a volume that keeps failing loses recent ones, so that
-/// one large volume does not cost the others their last days.
-pub(super) fn surplus(backups: &[Backup], failures: u32, now_ms: u64) -> Vec<String> {
-    let is_old = |backup: &Backup| backup.at_ms.saturating_add(RETENTION_WHEN_FULL_MS) <= now_ms;
-    let chosen = expendable(backups).filter(|it| is_old(it) || failures >= 2);
-    chosen.filter(|backup| backup.store.is_empty()).map(|backup| backup.id.clone()).collect()
+/// The ids of the backups that the series gives up on its full holder: none, unless the holder's repositories together
+/// free enough. Only a volume that keeps failing loses recent ones, so that one large volume does not cost the others
+/// their last days.
+pub(super) fn surplus(state: &ClusterState, store: &Store, series: &Series, now_ms: u64) -> Vec<String> {
+    let Some(holder) = holder_in(&series.repository.store_id) else { return Vec::new() };
+    let mut unguaranteed = BTreeSet::new();
+    for copy in state.inventory(Timestamp::from_unix_ms(now_ms)) {
+        if let inventory::Kind::Backup(backup) = copy.kind
+            && !copy.is_guaranteed
+        {
+            unguaranteed.insert(backup.id);
+        }
+    }
+
+    let mut ids = Vec::new();
+    let mut freed_bytes = 0;
+    for path in state.repository_paths() {
+        let repository = state.repository_at(store, path);
+        if repository.store_id != series.repository.store_id {
+            continue;
+        }
+
+        let keeps_failing = repository.backup_failure.as_ref().is_some_and(|failure| failure.count >= 2);
+        let backups = state.catalogue(&repository);
+        for backup in expendable(&backups).filter(|it| it.store.is_empty() && unguaranteed.contains(&it.id)) {
+            let is_old = backup.at_ms.saturating_add(RETENTION_WHEN_FULL_MS) <= now_ms;
+            if !is_old && !keeps_failing {
+                continue;
+            }
+            freed_bytes += own_bytes(backup, &backups);
+            if path == series.repository.path {
+                ids.push(backup.id.clone());
+            }
+        }
+    }
+
+    if state.makes_room_on(holder, freed_bytes) { ids } else { Vec::new() }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use nodectl_model::backup::Consistency;
-
-    const DAY_MS: u64 = 86_400_000;
-
-    #[test]
-    fn full_holder_gives_up_old_backups_first_and_never_the_newest() {
-        let backup = |day: u64| Backup {
-            id: day.to_string(),
-            at_ms: day * DAY_MS,
-            expires_at_ms: (day + 7) * DAY_MS,
-            consistency: Consistency::Idle,
-            ..Backup::default()
-        };
-        let backups = [1, 2, 3, 4].map(backup);
-
-        assert_eq!(surplus(&backups, 1, 4 * DAY_MS), ["1", "2"]);
-        assert_eq!(surplus(&backups, 2, 4 * DAY_MS), ["1", "2", "3"]);
-        assert_eq!(surplus(&backups, 9, 90 * DAY_MS), ["1", "2", "3"]);
+/// Estimates the data that only `backup` has: the part of it that the next backup did not take over.
+fn own_bytes(backup: &Backup, backups: &[Backup]) -> u64 {
+    match backups.iter().find(|next| next.at_ms > backup.at_ms && next.store == backup.store) {
+        Some(next) => backup.size_bytes.saturating_add(next.added_bytes).saturating_sub(next.size_bytes),
+        None => backup.added_bytes,
     }
+}
+
+/// The changes after a job has failed. Only a store that is over its own share counts as full: deleting backups must
+/// not make up for another writer's use of the disk.
+pub(super) fn note_failure(
+    state: &ClusterState,
+    job: &Job,
+    failure: &BackupJobFailure,
+    now_ms: u64,
+) -> Vec<SettingChange> {
+    let Some(holder) = job.store.holder else { return Vec::new() };
+    if job.work != Work::BackUp || failure.exceeded_share_bytes == 0 {
+        return Vec::new();
+    }
+
+    // At least the volumes' growth is new data.
+    let latest = job.subjects.iter().filter_map(|subject| state.repository(&job.store, subject).latest);
+    let stored_bytes: u64 = latest.map(|backup| backup.size_bytes).sum();
+    let missing_bytes =
+        failure.volume_bytes.saturating_sub(stored_bytes).saturating_sub(failure.uploaded_bytes);
+    state.note_full_holder(holder, failure.exceeded_share_bytes, missing_bytes, now_ms)
 }

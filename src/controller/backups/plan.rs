@@ -315,8 +315,7 @@ impl Planner<'_> {
             .filter(|backup| backup.expires_at_ms <= now_ms && !needed.contains(backup.id.as_str()));
         ids.extend(expired.map(|backup| backup.id.clone()));
         if is_full {
-            let failures = repository.backup_failure.as_ref().map_or(0, |failure| failure.count);
-            ids.extend(surplus(&backups, failures, now_ms));
+            ids.extend(surplus(self.state, &self.store, series, now_ms));
         }
         let mut seen = BTreeSet::new();
         ids.retain(|id| seen.insert(id.clone()));

@@ -84,9 +84,9 @@ pub(super) fn finish(state: &ClusterState, job: &Job, outcome: &Outcome, now_ms:
         Err(failure) => ending.summary.error = plain_text(&failure.message, MESSAGE_BYTES_MAX),
     }
 
-    let is_full = outcome.as_ref().is_err_and(|failure| failure.kind() == Kind::StoreFull);
-    let full_holder = job.store.holder.filter(|_| is_full && job.work == Work::BackUp);
-    ending.decision.changes.extend(full_holder.and_then(|holder| state.note_full_holder(holder, now_ms)));
+    if let Err(failure) = outcome {
+        ending.decision.changes.extend(super::built_in::note_failure(state, job, failure, now_ms));
+    }
 
     match &job.work {
         Work::Discover => ending.discovered(outcome),
@@ -282,8 +282,11 @@ impl Ending<'_> {
             .iter()
             .filter(is_gone)
             .partition(|old| forgotten.contains(&old.id) || old.expires_at_ms <= self.now_ms);
+        let is_early = job.operation.is_none() && deleted.iter().any(|old| old.expires_at_ms > self.now_ms);
         if !deleted.is_empty() {
-            self.decision.announce(&subject, format!("{} of {subject} deleted", counted(deleted.len())));
+            let cause = if is_early { " early, because the built-in store is over its share" } else { "" };
+            self.decision
+                .announce(&subject, format!("{} of {subject} deleted{cause}", counted(deleted.len())));
         }
 
         let has_deleted_damage = deleted.iter().any(|old| old.is_damaged || backups.is_empty());

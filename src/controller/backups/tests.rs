@@ -37,6 +37,8 @@ struct Cluster {
     store: Store,
     snapshots: BTreeMap<Subject, Vec<v1::StoredSnapshot>>,
     is_broken: bool,
+    /// Fails every backup, and no other job.
+    refusal: Option<v1::BackupJobFailure>,
     /// Refuses to delete snapshots.
     is_locked: bool,
     /// Fails every backup that includes it.
@@ -74,6 +76,7 @@ impl Cluster {
             store,
             snapshots: BTreeMap::new(),
             is_broken: false,
+            refusal: None,
             is_locked: false,
             without_data: None,
             size_bytes: 0,
@@ -130,6 +133,9 @@ impl Cluster {
         if self.is_broken {
             return Err(v1::BackupJobFailure::new(Kind::StoreFull, "the store is full"));
         }
+        if let Some(refusal) = self.refusal.clone().filter(|_| job.work == Work::BackUp) {
+            return Err(refusal);
+        }
 
         if job.work == Work::BackUp && self.without_data.as_ref().is_some_and(|it| job.subjects.contains(it))
         {
@@ -156,6 +162,7 @@ impl Cluster {
                 id: format!("{:x}", self.world.state.index),
                 time_ms: job.started_ms,
                 size_bytes: self.size_bytes,
+                uploaded_bytes: self.size_bytes,
                 consistency: self.consistency.into(),
                 labels: super::execute::labels(&self.world.state, job, subject),
                 ..Default::default()

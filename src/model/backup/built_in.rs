@@ -7,13 +7,15 @@
 //! ```text
 //! backup/built-in/password     its secret is the restic password
 //! backup/built-in/holder/NODE  the holder for the volumes of NODE
-//! backup/built-in/node/NODE    NODE has been a holder; the value is the last time that it was full
+//! backup/built-in/node/NODE    NODE has been a holder; the value is the last time that it was over its share
+//! backup/built-in/need/NODE    the bytes that a deletion had to free then to be of use; since level 9
 //! ```
 
 use super::{Store, Subject};
 use crate::ClusterState;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::cluster::condition::Kind;
+use crate::cluster::features::LEVEL_9;
 use crate::cluster::node::{Node, NodeStatus};
 use crate::cluster::settings::SettingChange;
 use crate::database::Database;
@@ -25,11 +27,15 @@ use std::time::Duration;
 pub const URL: &str = "built-in";
 pub const PASSWORD_KEY: &str = "backup/built-in/password";
 pub const RETENTION_MS: u64 = 7 * 86_400_000;
-/// The retention on a holder that is full. It covers a mistake that is noticed on the next day.
+/// The retention on a holder that is full, and the guarantee of an app's newest restore point. It covers a mistake
+/// that is noticed on the next day.
 pub const RETENTION_WHEN_FULL_MS: u64 = 2 * 86_400_000;
 
 const HOLDERS: &str = "backup/built-in/holder/";
 pub(super) const NODES: &str = "backup/built-in/node/";
+const NEEDS: &str = "backup/built-in/need/";
+/// A deletion that frees less than this part of the share costs backups, and only puts the next failure off.
+const USEFUL_SHARE_DIVISOR: u64 = 10;
 /// Longer than a reboot, because a new holder needs a full copy of every volume.
 const REPLACED_AFTER: Duration = Duration::from_secs(3600);
 /// Spares the log while uploads of WAL keep failing.
@@ -81,15 +87,36 @@ impl ClusterState {
         ids.filter_map(|id| self.nodes.get(&id).map(|node| &**node))
     }
 
-    /// The last time that the holder refused a backup for lack of space; 0 if it never has.
+    /// The last time that the holder refused a backup because of its share; 0 if it never has.
     pub fn holder_full_at_ms(&self, holder: NodeId) -> u64 {
         self.setting(&format!("{NODES}{holder}")).and_then(|it| it.value.parse().ok()).unwrap_or(0)
     }
 
-    /// The change after the holder has refused a backup for lack of space.
-    pub fn note_full_holder(&self, holder: NodeId, now_ms: u64) -> Option<SettingChange> {
-        let is_news = now_ms.abs_diff(self.holder_full_at_ms(holder)) >= FULL_RECORD_INTERVAL_MS;
-        is_news.then(|| SettingChange::set(format!("{NODES}{holder}"), now_ms.to_string()))
+    /// Whether it is of use to delete backups early on a full holder, if that frees `bytes`.
+    pub fn makes_room_on(&self, holder: NodeId, bytes: u64) -> bool {
+        let need = self.setting(&format!("{NEEDS}{holder}")).and_then(|it| it.value.parse::<u64>().ok());
+        need.is_some_and(|need_bytes| bytes >= need_bytes)
+    }
+
+    /// The changes after the holder has refused a backup because of its share. `missing_bytes` is the part of that
+    /// backup which is known not to have fitted.
+    pub fn note_full_holder(
+        &self,
+        holder: NodeId,
+        share_bytes: u64,
+        missing_bytes: u64,
+        now_ms: u64,
+    ) -> Vec<SettingChange> {
+        if now_ms.abs_diff(self.holder_full_at_ms(holder)) < FULL_RECORD_INTERVAL_MS {
+            return Vec::new();
+        }
+
+        let mut changes = vec![SettingChange::set(format!("{NODES}{holder}"), now_ms.to_string())];
+        if self.feature_level >= LEVEL_9 {
+            let need_bytes = missing_bytes.max(share_bytes / USEFUL_SHARE_DIVISOR);
+            changes.push(SettingChange::set(format!("{NEEDS}{holder}"), need_bytes.to_string()));
+        }
+        changes
     }
 
     /// The changes that give every node with volumes a suitable holder, and forget removed nodes.
@@ -113,7 +140,7 @@ impl ClusterState {
         }
 
         let is_gone = |id: NodeId| !self.nodes.contains_key(&id) && !with_volumes.contains(&id);
-        for prefix in [HOLDERS, NODES] {
+        for prefix in [HOLDERS, NODES, NEEDS] {
             let gone = self.settings_under(prefix).filter(|(id, _)| id.parse().is_ok_and(is_gone));
             changes.extend(gone.map(|(id, _)| SettingChange::remove(format!("{prefix}{id}"))));
         }

@@ -4,8 +4,8 @@
 //! scheduler starts the command once the leader has recorded the point, or the reason that there is none.
 //! `rollback --with-data` returns to a point, and records another one of the data that it replaces.
 
-use super::Subject;
 use super::project::Volume;
+use super::{Subject, built_in};
 use crate::ClusterState;
 use crate::app::volume::VolumeKey;
 use crate::app::{AppSpec, Deployment, DeploymentStatus, Stage};
@@ -275,13 +275,22 @@ impl ClusterState {
         let retention_ms = self.backup_store().map_or(0, |store| store.retention_ms);
         let is_old = self.now.unix_ms.saturating_sub(point.at_ms) > retention_ms;
         let has_expired = point.content.as_ref().is_ok_and(|content| {
-            (is_old && !content.databases.is_empty())
+            content.databases.iter().any(|database| is_old || self.has_left_archive(database))
                 || content.volumes.iter().any(|volume| self.source_of_backup(volume).is_none())
         });
         if has_expired {
             point.content = Err(Missing::Expired);
         }
         point
+    }
+
+    /// Whether its archive was lost with its node, or has been shortened past it.
+    fn has_left_archive(&self, point: &DatabasePoint) -> bool {
+        if built_in::holder_in(&point.archive).is_some_and(|holder| self.keeper_of(holder).is_none()) {
+            return true;
+        }
+        let recorded = self.recorded_archives().find(|(_, archive)| archive.path == point.archive);
+        recorded.is_some_and(|(_, archive)| archive.earliest_ms.is_none_or(|ms| point.precedes(ms)))
     }
 }
 

@@ -110,9 +110,10 @@ fn spawn_worker_api(
     let listeners = vec![cluster.accept_at_worker(listener, shutdown.clone())];
     let blobs = nodectl_api::Blobs::server(images.store.clone(), Arc::new(images));
     let upgrades = crate::upgrade::Service::new(host.node, &host.data_dir, None, None);
+    let budget = host.budget.clone();
     let routes = upgrades.add_to(nodectl_api::worker_routes(Arc::new(host), &stopping).add_service(blobs));
     let routes = routes.add_service(NodeKeys::of(context, cluster).server());
-    let routes = routes.add_service(spawn_built_in_store(tasks, context, cluster).server());
+    let routes = routes.add_service(spawn_built_in_store(tasks, context, cluster, budget).server());
 
     tasks.spawn("api", Policy::Essential, async move {
         nodectl_api::serve(routes, None, listeners, stopping, shutdown.cancelled_owned()).await?;
@@ -134,6 +135,7 @@ fn spawn_server_api(
     let listener = bind_socket(data_dir, SOCKET_NAME)
         .with_context(|| format!("could not listen on {}", context.socket().display()))?;
 
+    let budget = host.budget.clone();
     let machine = Arc::new(host);
     let mut deps = nodectl_api::Deps {
         store: Arc::new(raft.clone()),
@@ -175,7 +177,7 @@ fn spawn_server_api(
     }
     if let Some(cluster) = &context.cluster {
         routes = routes.add_service(NodeKeys::of(context, cluster).server());
-        routes = routes.add_service(spawn_built_in_store(tasks, context, cluster).server());
+        routes = routes.add_service(spawn_built_in_store(tasks, context, cluster, budget).server());
     }
 
     tasks.spawn("api", Policy::Essential, async move {
@@ -186,8 +188,13 @@ fn spawn_server_api(
     Ok(())
 }
 
-fn spawn_built_in_store(tasks: &mut Tasks, context: &Context, cluster: &Cluster) -> BuiltInStore {
-    let store = BuiltInStore::new(context, cluster.dialer.clone());
+fn spawn_built_in_store(
+    tasks: &mut Tasks,
+    context: &Context,
+    cluster: &Cluster,
+    budget: Arc<Budget>,
+) -> BuiltInStore {
+    let store = BuiltInStore::new(context, cluster, budget);
     // A node must start on a full disk too.
     match bind_socket(&context.data_dir, built_in::SOCKET_NAME) {
         Ok(socket) => store.spawn(tasks, socket),

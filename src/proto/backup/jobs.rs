@@ -6,7 +6,7 @@ use std::fmt;
 
 impl v1::BackupJobFailure {
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
-        Self { kind: kind.into(), message: message.into() }
+        Self { kind: kind.into(), message: message.into(), ..Self::default() }
     }
 }
 

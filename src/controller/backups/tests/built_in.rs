@@ -1,7 +1,8 @@
 //! The built-in store, and the backups that a change of store leaves behind.
 
 use super::*;
-use nodectl_model::backup::{earlier, source};
+use nodectl_model::backup::restore_point::{Content, DatabasePoint, Occasion, RestorePoint};
+use nodectl_model::backup::{earlier, project, source};
 use nodectl_model::cluster::disposable;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::cluster::records::BACKUP_STORE;
@@ -129,21 +130,43 @@ fn node_may_write_only_the_backups_of_its_own_volumes() {
     assert!(!may_write(cluster.home("data"), "databases/default/main/1/config"));
 }
 
-#[test]
-fn full_holder_gives_up_old_backups_once_and_keeps_the_newest() {
-    let mut cluster = Cluster::with_built_in_store();
-    for _ in 0..4 {
-        cluster.world.advance(DAY);
+/// The refusal of a store whose share is 1000 bytes.
+fn over_share(volume_bytes: u64) -> v1::BackupJobFailure {
+    let failure = v1::BackupJobFailure::new(Kind::StoreFull, "the store is full");
+    v1::BackupJobFailure { exceeded_share_bytes: 1000, volume_bytes, ..failure }
+}
+
+/// It has daily backups from 5 to 1 days ago, each with `size_bytes` of new data. The next one is due.
+fn with_five_backups(size_bytes: u64) -> Cluster {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.size_bytes = size_bytes;
+    cluster.change_store(Store::built_in("own".into()));
+    for _ in 0..5 {
         cluster.work();
+        cluster.world.advance(DAY);
     }
     assert_eq!(cluster.series("data").repository.count, 5);
+    cluster
+}
 
-    cluster.world.advance(DAY);
-    cluster.is_broken = true;
+/// The number of backups after each of three failures.
+fn counts_after_failures(cluster: &mut Cluster, refusal: v1::BackupJobFailure) -> [u32; 3] {
+    cluster.refusal = Some(refusal);
+    [(); 3].map(|()| {
+        cluster.work();
+        cluster.world.advance(Duration::from_secs(300));
+        cluster.series("data").repository.count
+    })
+}
+
+#[test]
+fn full_holder_gives_up_old_backups_once_and_keeps_the_newest() {
+    let mut cluster = with_five_backups(200);
+    cluster.refusal = Some(over_share(200));
     cluster.work();
     assert_eq!(cluster.series("data").status(), Status::Failed);
 
-    cluster.is_broken = false;
+    cluster.refusal = None;
     cluster.world.advance(Duration::from_secs(30));
     cluster.work();
     let series = cluster.series("data");
@@ -152,10 +175,83 @@ fn full_holder_gives_up_old_backups_once_and_keeps_the_newest() {
 }
 
 #[test]
+fn full_holder_gives_up_recent_backups_only_for_a_volume_that_keeps_failing() {
+    let mut cluster = with_five_backups(200);
+    cluster.work();
+    cluster.world.advance(DAY / 2);
+    cluster.queue(Task::BackUp(vec![Subject::Volume(volume("data"))]));
+    cluster.work();
+    cluster.world.advance(DAY);
+    assert_eq!(cluster.series("data").repository.count, 8);
+    assert_eq!(counts_after_failures(&mut cluster, over_share(200)), [3, 1, 1]);
+}
+
+#[test]
+fn no_backup_is_deleted_for_another_writer_or_in_vain() {
+    let at_the_floor = v1::BackupJobFailure::new(Kind::StoreFull, "other data has filled its disk");
+    for (size_bytes, refusal) in [(200, at_the_floor), (20, over_share(20)), (200, over_share(5000))] {
+        let mut cluster = with_five_backups(size_bytes);
+        assert_eq!(counts_after_failures(&mut cluster, refusal.clone()), [5, 5, 5], "{refusal:?}");
+    }
+}
+
+#[test]
+fn full_holder_keeps_the_newest_restore_point_of_an_app() {
+    let mut cluster = with_five_backups(200);
+    let state = &cluster.world.state;
+    let volumes = vec![project::Volume {
+        service: "shop".into(),
+        name: "data".into(),
+        slot: 1,
+        repository: "volumes/default/shop/data.1".into(),
+        backup_id: state.catalogue(&cluster.series("data").repository)[3].id.clone(),
+    }];
+    let app = key("shop");
+    let deployment = state.deployments_of(&app).last().unwrap();
+    let content = Ok(Content { databases: Vec::new(), volumes });
+    let point = RestorePoint::before_command(deployment, cluster.world.now.unix_ms, content);
+    cluster.act(Action::ChangeSettings(vec![point.write(&key("shop"))]));
+
+    assert_eq!(counts_after_failures(&mut cluster, over_share(200)), [2, 2, 2]);
+}
+
+#[test]
+fn restore_point_is_gone_once_its_archive_begins_after_it_or_has_lost_its_node() {
+    let mut cluster = Cluster::with_built_in_store();
+    let holder = cluster.holder();
+    let archive = cluster.turn_into_database(holder);
+    cluster.world.state.databases.clear();
+
+    let at_ms = cluster.world.now.unix_ms;
+    let name = key("shop").app;
+    let databases =
+        vec![DatabasePoint { name, archive: archive.path.clone(), at_us: Some(at_ms * 1000), end: None }];
+    let point = RestorePoint {
+        id: "undo".into(),
+        occasion: Occasion::DataRollback,
+        release: Some(1),
+        next_deployment: u64::MAX,
+        at_ms,
+        content: Ok(Content { databases, volumes: Vec::new() }),
+    };
+    cluster.act(Action::ChangeSettings(vec![point.write(&key("shop"))]));
+    let is_listed = |cluster: &Cluster| cluster.world.state.restore_points(&key("shop"))[0].content.is_ok();
+
+    for (earliest_ms, expected) in [(Some(at_ms + 1), false), (None, false), (Some(at_ms), true)] {
+        cluster.act(Action::ChangeSettings(
+            cluster.world.state.note_shortened_archive(&archive.path, earliest_ms),
+        ));
+        assert_eq!(is_listed(&cluster), expected, "{earliest_ms:?}");
+    }
+    cluster.act(Action::RemoveNode { node: holder, leaving: true });
+    assert!(!is_listed(&cluster));
+}
+
+#[test]
 fn volume_that_never_fits_waits_for_its_schedule() {
     let mut cluster = Cluster::with_built_in_store();
     cluster.world.advance(DAY);
-    cluster.is_broken = true;
+    cluster.refusal = Some(over_share(5000));
     for _ in 0..5 {
         cluster.world.advance(Duration::from_secs(300));
         cluster.work();

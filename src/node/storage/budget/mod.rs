@@ -1,4 +1,4 @@
-//! Keeps space free on the disk of the data directory. Start at [`Budget::free_space`].
+//! Keeps space free on the disk of the data directory. Start at [`Budget::free_tiers`].
 //!
 //! `policy` decides when to delete which kind of data, `images` deletes images in agreement with the cluster, and
 //! `usage` measures the disk for `node show`. Space is freed periodically, and before each large write.
@@ -130,10 +130,19 @@ impl Budget {
         }
     }
 
-    /// Deletes one tier after the other, until the policy is satisfied. Blocks.
+    /// Makes room for a file of the built-in store, but only from data that can be made again. Blocks.
+    pub(super) fn make_room_for_backup(&self, bytes: u64) {
+        self.free_tiers(&Tier::REPRODUCIBLE, bytes);
+    }
+
     fn free_space(&self, write_bytes: u64) {
+        self.free_tiers(&Tier::ORDER, write_bytes);
+    }
+
+    /// Deletes one tier after the other, until the policy is satisfied. Blocks.
+    fn free_tiers(&self, tiers: &[Tier], write_bytes: u64) {
         let _freeing = self.freeing.lock().unwrap_or_else(PoisonError::into_inner);
-        for tier in Tier::ORDER {
+        for &tier in tiers {
             let must_free = || self.must_free(tier, write_bytes);
             if !must_free() {
                 continue;
@@ -240,12 +249,6 @@ pub(crate) fn is_restore(job: &BackupJob) -> bool {
 /// The size that the log archive may reach now. A disk that cannot be measured sets no limit.
 pub(crate) fn log_bytes_max(data_dir: &Path, logs: &Archive) -> u64 {
     measure_disk(data_dir).map_or(u64::MAX, |disk| disk.log_bytes_max(logs.size_bytes()))
-}
-
-pub(super) fn free_space(data_dir: &Path) -> io::Result<super::built_in::Space> {
-    let disk = measure_disk(data_dir)?;
-    let Disk { total_bytes, free_bytes, .. } = disk;
-    Ok(super::built_in::Space { total_bytes, free_bytes, target_free_bytes: disk.target_free_bytes() })
 }
 
 fn measure_disk(data_dir: &Path) -> io::Result<Disk> {

@@ -55,6 +55,9 @@ impl Tier {
         Tier::History,
         Tier::OldReleases,
     ];
+
+    /// The tiers that a pull or a build brings back.
+    pub const REPRODUCIBLE: [Tier; 3] = [Tier::UnneededImages, Tier::PulledImages, Tier::BuildCache];
 }
 
 impl Disk {

@@ -49,7 +49,12 @@ impl Client {
             .map_err(|error| Error::Unreachable { store: store(), cause: error.to_string() })?;
         let Some(failure) = reply.failure else { return Ok(reply) };
         Err(match failure.kind() {
-            Kind::StoreFull => Error::Full { store: store(), cause: failure.message },
+            Kind::StoreFull => Error::Full {
+                store: store(),
+                exceeded_share_bytes: (failure.exceeded_share_bytes > 0)
+                    .then_some(failure.exceeded_share_bytes),
+                cause: failure.message,
+            },
             Kind::Unreachable => Error::Unreachable { store: store(), cause: failure.message },
             _ => Error::Failed(format!("the backup store {} failed: {}", store(), failure.message)),
         })

@@ -1,8 +1,8 @@
 //! A holder's files, and the limits that keep them from crowding out its apps.
 
 use super::{DIRECTORY, PART_BYTES};
-use crate::storage::budget::free_space;
 use bytes::Bytes;
+use nodectl_agent::disk::Floor;
 use nodectl_backup::{Directory, Error, Files, check_path};
 use nodectl_model::resources;
 use nodectl_proto::v1::backup_file_request::Action;
@@ -22,30 +22,44 @@ const MEASUREMENT_VALID_FOR: Duration = Duration::from_secs(1);
 
 /// The file system of the data directory.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::storage) struct Space {
-    pub total_bytes: u64,
-    pub free_bytes: u64,
-    /// Below this, the node deletes images and logs. Disk pressure begins lower still.
-    pub target_free_bytes: u64,
+struct Space {
+    total_bytes: u64,
+    free_bytes: u64,
+    floor_bytes: u64,
 }
+
+/// The limit that a file would pass, with its size in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Limit {
+    Share(u64),
+    Floor(u64),
+}
+
+/// Deletes images and build cache for a file of this many bytes.
+pub(super) type MakeRoom = Box<dyn Fn(u64) + Send + Sync>;
 
 pub(super) struct Disk {
     data_dir: PathBuf,
     files: Directory,
+    floor: Floor,
+    make_room: MakeRoom,
     /// At least the size of the files, and the time at which that was last measured.
     used: Mutex<Option<(u64, Instant)>>,
 }
 
 impl Disk {
-    pub fn new(data_dir: &Path) -> Self {
+    pub fn new(data_dir: &Path, floor: Floor, make_room: MakeRoom) -> Self {
         let files = Directory::new(&data_dir.join(DIRECTORY));
-        Self { data_dir: data_dir.to_owned(), files, used: Mutex::default() }
+        Self { data_dir: data_dir.to_owned(), files, floor, make_room, used: Mutex::default() }
     }
 
     /// Blocks.
     pub fn perform(&self, request: &Request) -> Result<Reply, BackupJobFailure> {
         self.try_perform(request).map_err(|error| match error {
-            Error::Full { cause, .. } => BackupJobFailure::new(Kind::StoreFull, cause),
+            Error::Full { cause, exceeded_share_bytes, .. } => BackupJobFailure {
+                exceeded_share_bytes: exceeded_share_bytes.unwrap_or(0),
+                ..BackupJobFailure::new(Kind::StoreFull, cause)
+            },
             other => BackupJobFailure::new(Kind::Other, other.to_string()),
         })
     }
@@ -88,8 +102,41 @@ impl Disk {
 
     /// Counts a new file, unless it does not fit.
     fn admit(&self, bytes: u64, uses_reserve: bool) -> Result<(), Error> {
-        let space = free_space(&self.data_dir)
+        let mut limit = self.count(bytes, uses_reserve)?;
+        if let Some(Limit::Floor(_)) = limit {
+            (self.make_room)(bytes);
+            limit = self.count(bytes, uses_reserve)?;
+        }
+
+        let (cause, exceeded_share_bytes) = match limit {
+            None => return Ok(()),
+            Some(Limit::Share(share)) => (
+                format!("it may use {} of the disk; a bucket has no such limit", resources::Bytes(share)),
+                Some(share),
+            ),
+            Some(Limit::Floor(floor)) => (
+                format!("other data has filled its disk, of which {} stay free", resources::Bytes(floor)),
+                None,
+            ),
+        };
+        Err(Error::Full { store: String::new(), cause, exceeded_share_bytes })
+    }
+
+    fn measure(&self) -> Result<Space, Error> {
+        let stat = rustix::fs::statvfs(&self.data_dir)
             .map_err(|error| Error::Failed(format!("could not measure the disk: {error}")))?;
+        let total_bytes = stat.f_blocks.saturating_mul(stat.f_frsize);
+        // A node without a floor lets its apps fill the disk, but not its backups.
+        let floor_bytes = match self.floor.bytes_on(total_bytes) {
+            0 => Floor::default().bytes_on(total_bytes),
+            bytes => bytes,
+        };
+        Ok(Space { total_bytes, free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize), floor_bytes })
+    }
+
+    /// Adds a file to the size of the store, or returns the limit that it would pass.
+    fn count(&self, bytes: u64, uses_reserve: bool) -> Result<Option<Limit>, Error> {
+        let space = self.measure()?;
         let mut used = self.used.lock().expect("no panic while it is held");
 
         let is_usable = |(used_bytes, at): &(u64, Instant)| {
@@ -101,14 +148,14 @@ impl Disk {
             None => (self.files.list(".")?.iter().map(|(_, size)| size).sum(), Instant::now()),
         };
 
-        let cause = refusal(space, used_bytes, bytes, uses_reserve);
-        *used = Some((used_bytes + if cause.is_none() { bytes } else { 0 }, measured_at));
-        cause.map_or(Ok(()), |cause| Err(Error::Full { store: String::new(), cause }))
+        let limit = refusal(space, used_bytes, bytes, uses_reserve);
+        *used = Some((used_bytes + if limit.is_none() { bytes } else { 0 }, measured_at));
+        Ok(limit)
     }
 }
 
-/// The reason that a file of `bytes` does not fit into a store of `used_bytes`.
-fn refusal(space: Space, used_bytes: u64, bytes: u64, uses_reserve: bool) -> Option<String> {
+/// The limit that a file of `bytes` would pass in a store of `used_bytes`.
+fn refusal(space: Space, used_bytes: u64, bytes: u64, uses_reserve: bool) -> Option<Limit> {
     if uses_reserve && bytes <= SMALL_FILE_BYTES {
         return None;
     }
@@ -116,14 +163,10 @@ fn refusal(space: Space, used_bytes: u64, bytes: u64, uses_reserve: bool) -> Opt
     let percent = if uses_reserve { SHARE_WITH_RESERVE_PERCENT } else { SHARE_PERCENT };
     let share_bytes = space.total_bytes / 100 * percent;
     if used_bytes.saturating_add(bytes) > share_bytes {
-        return Some(format!(
-            "it may use {} of the disk; a bucket has no such limit",
-            resources::Bytes(share_bytes)
-        ));
+        return Some(Limit::Share(share_bytes));
     }
-    let is_short = space.free_bytes.saturating_sub(bytes) < space.target_free_bytes;
-    is_short
-        .then(|| format!("it leaves {} of the disk free for apps", resources::Bytes(space.target_free_bytes)))
+    let is_short = space.free_bytes.saturating_sub(bytes) < space.floor_bytes;
+    is_short.then_some(Limit::Floor(space.floor_bytes))
 }
 
 #[cfg(test)]
@@ -133,28 +176,46 @@ mod tests {
     const MB: u64 = 1_000_000;
 
     #[test]
-    fn store_stays_within_its_share_and_above_the_free_space_that_the_node_wants() {
-        for (free, used, file, uses_reserve, fits) in [
-            (1500, 380, 20, false, true),
-            (1500, 381, 20, false, false),
-            (1500, 480, 20, true, true),
-            (1500, 481, 20, true, false),
-            (420, 0, 20, false, true),
-            (419, 0, 20, false, false),
-            (419, 0, 20, true, false),
-            (10, 900, 1, true, true),
-            (10, 0, 1, false, false),
+    fn store_stays_within_its_share_and_writes_down_to_the_floor() {
+        let floor = Some(Limit::Floor(100 * MB));
+        for (free, used, file, uses_reserve, expected) in [
+            (1500, 380, 20, false, None),
+            (1500, 381, 20, false, Some(Limit::Share(400 * MB))),
+            (1500, 480, 20, true, None),
+            (1500, 481, 20, true, Some(Limit::Share(500 * MB))),
+            (120, 0, 20, false, None),
+            (119, 0, 20, false, floor),
+            (119, 0, 20, true, floor),
+            (10, 900, 1, true, None),
+            (10, 0, 1, false, floor),
         ] {
-            let space = Space { total_bytes: 2000 * MB, free_bytes: free * MB, target_free_bytes: 400 * MB };
-            let cause = refusal(space, used * MB, file * MB, uses_reserve);
-            assert_eq!(cause.is_none(), fits, "{free} free, {used} used: {cause:?}");
+            let space = Space { total_bytes: 2000 * MB, free_bytes: free * MB, floor_bytes: 100 * MB };
+            assert_eq!(
+                refusal(space, used * MB, file * MB, uses_reserve),
+                expected,
+                "{free} free, {used} used"
+            );
         }
+    }
+
+    #[test]
+    fn disk_at_its_floor_is_asked_for_room_and_is_no_reason_to_delete_backups() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let (sender, requests) = std::sync::mpsc::channel();
+        let make_room = Box::new(move |bytes: u64| sender.send(bytes).unwrap());
+        let disk = Disk::new(data_dir.path(), Floor::of_bytes(u64::MAX), make_room);
+
+        let write =
+            Request { action: Action::Write.into(), path: "a".into(), length: 7, ..Request::default() };
+        let failure = disk.perform(&write).unwrap_err();
+        assert_eq!((failure.kind(), failure.exceeded_share_bytes), (Kind::StoreFull, 0));
+        assert_eq!(requests.try_iter().collect::<Vec<_>>(), [7]);
     }
 
     #[test]
     fn file_appears_with_its_last_part_and_paths_stay_inside_the_store() {
         let data_dir = tempfile::tempdir().unwrap();
-        let disk = Disk::new(data_dir.path());
+        let disk = Disk::new(data_dir.path(), Floor::default(), Box::new(|_| {}));
         let write = |path: &str, offset: u64, content: &'static str| {
             let action = Action::Write.into();
             let path = path.to_owned();

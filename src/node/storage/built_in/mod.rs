@@ -10,10 +10,11 @@ pub(super) mod client;
 mod disk;
 pub(super) mod handover;
 
+use crate::member::Cluster;
 use crate::run::Context;
 use crate::state::source::StateSource;
+use crate::storage::budget::Budget;
 use disk::Disk;
-pub(super) use disk::Space;
 use nodectl_base::background::{self, Policy, Tasks};
 use nodectl_model::ids::NodeId;
 use nodectl_pki::Role;
@@ -49,8 +50,10 @@ pub(crate) struct BuiltInStore {
 }
 
 impl BuiltInStore {
-    pub fn new(context: &Context, dialer: Dialer) -> Self {
-        let disk = Arc::new(Disk::new(&context.data_dir));
+    pub fn new(context: &Context, cluster: &Cluster, budget: Arc<Budget>) -> Self {
+        let make_room = Box::new(move |bytes: u64| budget.make_room_for_backup(bytes));
+        let disk = Arc::new(Disk::new(&context.data_dir, cluster.settings().disk_floor(), make_room));
+        let dialer = cluster.dialer.clone();
         Self { node: context.node, disk, dialer, state_source: context.state_source.clone() }
     }
 

@@ -335,5 +335,10 @@ fn to_failure(error: &Error) -> v1::BackupJobFailure {
         Error::NotFound(_) => Kind::NotFound,
         Error::Unavailable { .. } | Error::Protected { .. } | Error::Failed(_) => Kind::Other,
     };
-    v1::BackupJobFailure::new(kind, error.to_string())
+    let mut failure = v1::BackupJobFailure::new(kind, error.to_string());
+    if let Error::Full { exceeded_share_bytes: Some(bytes), .. } = error {
+        failure.exceeded_share_bytes = *bytes;
+        failure.uploaded_bytes = STORE.get().map_or(0, |store| store.progress().uploaded_bytes);
+    }
+    failure
 }

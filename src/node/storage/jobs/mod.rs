@@ -22,7 +22,7 @@ use nodectl_agent::containers::Host;
 use nodectl_base::background;
 use nodectl_base::fair_queue::{FairQueue, Owner, Ticket};
 use nodectl_controller::backups::JOBS_PER_NODE;
-use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::database_job::Work;
@@ -199,12 +199,27 @@ async fn back_up(
             files.volumes.push((directory, dump));
             keys.push(record.key);
         }
-        process::run(job, files, Some(Writers { host, keys: &keys }), cancelled).await
+        let mut outcome = process::run(job, files, Some(Writers { host, keys: &keys }), cancelled).await;
+        if let Err(failure) = &mut outcome
+            && failure.exceeded_share_bytes > 0
+        {
+            failure.volume_bytes = measure(host, keys).await;
+        }
+        outcome
     };
 
     let outcome: Outcome = work.await;
     let _ = tokio::task::spawn_blocking(move || drop(scratch)).await;
     outcome
+}
+
+/// The size of the volumes, from which the leader tells whether deleting old backups would make room for them.
+async fn measure(host: &Host, keys: Vec<VolumeKey>) -> u64 {
+    let volumes = host.volumes().clone();
+    let sum = move || -> u64 {
+        keys.iter().filter_map(|key| volumes.usage(key).ok().flatten()).map(|usage| usage.bytes).sum()
+    };
+    tokio::task::spawn_blocking(sum).await.unwrap_or(0)
 }
 
 /// The free bytes that copies of changing files leave: more than the threshold of disk pressure.

@@ -1,6 +1,6 @@
 //! Backups without any set-up, in the built-in store.
 
-use super::advice::mount_disk;
+use super::advice::{fill_disk, mount_disk};
 use super::disasters::{insert, rows};
 use crate::operations::database_identity::await_backup;
 use crate::operations::lab::{Host, Lab, assert_contains, with_lab};
@@ -259,5 +259,32 @@ fn holder_stays_if_its_backups_fit_nowhere() {
         assert_contains(&refusal, "--accept lost-backup:shop/data.1");
         assert_eq!(server.shell("find d1/backup-store/former -type f | wc -l").trim(), "0");
         server.ok("node leave --node m2 --accept lost-backup");
+    });
+}
+
+#[test]
+fn another_writer_costs_no_backup_and_stops_none_above_the_floor() {
+    with_lab(|lab| {
+        let mut host = lab.boot(1);
+        mount_disk(&host, 400);
+        host.start("init --zone z1");
+        host.ok("image load image.tar");
+        host.deploy("shop", "volumes = ['data:/www']");
+        write_orders(&host, "teapot");
+        host.wait_for("backups run shop", "backed up");
+        let before = host.shell("date -u +%FT%T.%3NZ");
+        write_orders(&host, "mistake");
+        fill_disk(&host, 82);
+        host.ok("backups run shop");
+
+        host.ok("exec shop -- sh -c 'busybox head -c 20000000 /dev/urandom >/www/video'");
+        fill_disk(&host, 93);
+        for _ in 0..3 {
+            assert_contains(&host.fails("backups run shop"), "other data has filled its disk");
+        }
+
+        host.shell("rm d1/ballast");
+        host.ok(&format!("backups restore shop/data --at {}", before.trim()));
+        assert_eq!(host.page("shop", "/orders"), "teapot\n");
     });
 }

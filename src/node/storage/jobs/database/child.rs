@@ -2,7 +2,9 @@
 
 use super::request_recovery;
 use crate::storage::jobs::process::Files;
-use nodectl_backup::postgres::{ArchiveSurvey, BackupEnd, Base, DataDirectory, Position, Progress, Upload};
+use nodectl_backup::postgres::{
+    ArchiveSurvey, BackupEnd, Base, DataDirectory, Point, Position, Progress, Upload,
+};
 use nodectl_backup::{Error, Repository, Snapshot};
 use nodectl_model::database::layout::DATA_DIR;
 use nodectl_proto::v1;
@@ -47,7 +49,12 @@ pub(in crate::storage::jobs) fn execute(
                 .map_err(|error| Error::Failed(format!("could not prepare the recovery: {error}")))?;
             reply.warnings = restored.warnings;
         }
-        Some(Work::Survey(_)) => {
+        Some(Work::Survey(job)) => {
+            if job.measures {
+                let size = archive.measure_archive()?;
+                result.wal_bytes = size.wal_bytes;
+                result.base_bytes = size.base_bytes;
+            }
             let ArchiveSurvey { bases, windows, reach, unreachable_ms } = archive.survey_archive()?;
             let windows =
                 windows.iter().map(|it| v1::RestoreWindow { from_ms: it.from_ms, until_ms: it.until_ms });
@@ -56,7 +63,13 @@ pub(in crate::storage::jobs) fn execute(
             result.unreachable_ms = unreachable_ms.unwrap_or(0);
         }
         Some(Work::VerifyWal(_)) => reply.warnings = archive.verify_wal()?,
-        Some(Work::Expire(job)) => reply.warnings.extend(archive.expire_archive(&job.forget)?),
+        Some(Work::Expire(job)) => {
+            reply.warnings.extend(archive.expire_archive(&job.forget)?);
+            if let Some(point) = &job.gap_after {
+                result.has_made_gap = archive.delete_wal_after(to_point(point))? > 0;
+            }
+            archive.cover_points(&job.points.iter().map(to_point).collect::<Vec<_>>())?;
+        }
         Some(Work::HoldWal(_) | Work::Fork(_)) | None => return Err(misplaced()),
     }
 
@@ -66,6 +79,11 @@ pub(in crate::storage::jobs) fn execute(
     }
     reply.database = Some(result);
     Ok(snapshots)
+}
+
+fn to_point(point: &v1::ArchivePoint) -> Point {
+    let v1::WalPosition { timeline, lsn } = point.end.unwrap_or_default();
+    Point { end: Position { timeline, lsn }, time_ms: point.time_ms }
 }
 
 fn to_reply(progress: Progress, upload: Upload) -> v1::DatabaseJobReply {
