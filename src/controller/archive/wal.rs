@@ -51,7 +51,8 @@ impl Archiver {
             let Some(archive) =
                 archive.filter(|it| !state.is_archive_misplaced(&database, &it.path, primary))
             else {
-                self.begin_archive(&state, &database, primary).await;
+                self.end_archive(&subject, &state, &database, primary).await;
+                self.begin_archive(&self.store.view().state, &database, primary).await;
                 continue;
             };
 
@@ -91,6 +92,35 @@ impl Archiver {
                 }
             }
             sleep_until(began + INTERVAL).await;
+        }
+    }
+
+    /// Uploads the last WAL to an archive that is about to be left for another holder. The next archive can restore no
+    /// time before its first base backup.
+    async fn end_archive(
+        &self,
+        subject: &Subject,
+        state: &ClusterState,
+        database: &Database,
+        primary: &VolumeRecord,
+    ) {
+        let Some(archive) = state.database_archive(database).filter(|archive| !archive.lacks_base()) else {
+            return;
+        };
+        if !built_in::holder_in(&archive.path).is_some_and(|holder| is_up(state, holder)) {
+            return;
+        }
+
+        match self.upload(&archive.path, primary, archive.end, false).await {
+            Ok(reply) => {
+                let change = |archive: &mut Archive| {
+                    archive.latest_ms = archive.latest_ms.max(Some(reply.complete_ms))
+                };
+                self.update(subject, &archive.path, &change).await;
+            }
+            Err(error) => {
+                tracing::warn!(database = %database.key, error, "could not upload the last WAL of an archive")
+            }
         }
     }
 
