@@ -29,7 +29,7 @@ impl Archiver {
                 continue;
             }
 
-            let kept = state.former_holders().map(|(holder, _)| holder.to_string()).collect();
+            let kept = state.holders_kept_by(keeper).map(|holder| holder.to_string()).collect();
             let access = Access::open(&state, &self.vault)?.on_holder(keeper);
             self.runner
                 .run_job(None, access.job(Operation::SweepKeeper(v1::SweepKeeperJob { kept })))

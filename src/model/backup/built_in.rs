@@ -36,6 +36,8 @@ pub(super) const NODES: &str = "backup/built-in/node/";
 const NEEDS: &str = "backup/built-in/need/";
 /// A deletion that frees less than this part of the share costs backups, and only puts the next failure off.
 const USEFUL_SHARE_DIVISOR: u64 = 10;
+/// A base backup may be a day older than the end of its archive, or of the next archive's start.
+const EXPIRY_DELAY_MS: u64 = 86_400_000;
 /// Longer than a reboot, because a new holder needs a full copy of every volume.
 const REPLACED_AFTER: Duration = Duration::from_secs(3600);
 /// Spares the log while uploads of WAL keep failing.
@@ -79,6 +81,27 @@ impl ClusterState {
     pub fn backup_holder(&self, node: NodeId) -> Option<NodeId> {
         let holder = self.setting(&format!("{HOLDERS}{node}"))?.value.parse().ok()?;
         self.nodes.contains_key(&holder).then_some(holder)
+    }
+
+    /// The worker that gets the cluster's state, because it holds the backups of a server's volumes. Without the
+    /// state, nobody could read them once the servers are lost.
+    pub fn state_holder(&self) -> Option<NodeId> {
+        if self.feature_level < LEVEL_9 {
+            return None;
+        }
+        let mut holders = self.servers().filter_map(|server| self.backup_holder(server.id));
+        holders.find(|holder| self.nodes.get(holder).is_some_and(|node| node.raft_id.is_none()))
+    }
+
+    /// Whether `store` gets backups of the cluster itself.
+    pub fn backs_up_state_to(&self, store: &Store) -> bool {
+        self.recovery_key.is_some() && (!store.is_built_in() || self.state_holder().is_some())
+    }
+
+    /// How long the built-in store keeps an archive or a repository after its last write.
+    pub fn built_in_lifetime_ms(&self) -> u64 {
+        let retention_ms = self.backup_store().map_or(0, |store| store.retention_ms);
+        retention_ms.max(RETENTION_MS).saturating_add(EXPIRY_DELAY_MS)
     }
 
     /// The nodes that may have backups.

@@ -7,7 +7,7 @@
 //! backup/built-in/keeper/NODE  the node that has the files of the former holder NODE
 //! ```
 
-use super::built_in::{self, NODES, RETENTION_MS};
+use super::built_in::{self, NODES};
 use crate::ClusterState;
 use crate::cluster::condition::Kind;
 use crate::cluster::features::LEVEL_9;
@@ -22,8 +22,6 @@ use std::collections::BTreeSet;
 pub const DIRECTORY: &str = "former";
 
 const KEEPERS: &str = "backup/built-in/keeper/";
-/// The inventory lacks the backups of removed tenants, and archives that ended below level 9. They last this long.
-const KEPT_MS_MIN: u64 = RETENTION_MS + 86_400_000;
 
 impl ClusterState {
     /// The node that has the holder's files: the holder itself, until it leaves.
@@ -37,6 +35,11 @@ impl ClusterState {
     pub fn former_holders(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         let ids = self.settings_under(KEEPERS).filter_map(|(id, _)| id.parse::<NodeId>().ok());
         ids.filter(|id| !self.nodes.contains_key(id)).filter_map(|id| Some((id, self.keeper_of(id)?)))
+    }
+
+    /// The former holders whose files `keeper` has.
+    pub fn holders_kept_by(&self, keeper: NodeId) -> impl Iterator<Item = NodeId> {
+        self.former_holders().filter(move |(_, node)| node.id == keeper).map(|(holder, _)| holder)
     }
 
     /// The nodes that could take the files of a leaving holder, the best first. Empty if it cannot hand them over.
@@ -63,16 +66,17 @@ impl ClusterState {
 
     /// The changes once `keeper` has all files of `leaving`, including those that it kept for others.
     pub fn hand_over_backups(&self, leaving: NodeId, keeper: NodeId) -> Vec<SettingChange> {
-        let kept = self.former_holders().filter(|(_, node)| node.id == leaving).map(|(holder, _)| holder);
-        let holders = kept.chain([leaving]);
+        let holders = self.holders_kept_by(leaving).chain([leaving]);
         holders.map(|holder| SettingChange::set(format!("{KEEPERS}{holder}"), keeper.to_string())).collect()
     }
 
     /// The changes that forget the former holders whose backups have all expired.
     pub fn spent_former_holders(&self, now: Timestamp) -> Vec<SettingChange> {
+        // The inventory lacks the backups of removed tenants, and archives that ended below level 9.
+        let kept_ms = self.built_in_lifetime_ms();
         let mut old = Vec::new();
         for (id, setting) in self.settings_under(KEEPERS) {
-            if now.unix_ms >= setting.updated_at.unix_ms.saturating_add(KEPT_MS_MIN) {
+            if now.unix_ms >= setting.updated_at.unix_ms.saturating_add(kept_ms) {
                 old.push(id);
             }
         }

@@ -170,7 +170,8 @@ pub(super) async fn perform(api: &Api, state: &ClusterState, effect: NodeEffect)
         NodeEffect::CopyBackups { holder, keeper } => {
             // `state` may be from before the keeper was enlisted.
             let access = api.open_backup_store(&api.view(false).await?.state)?.on_holder(keeper);
-            let copy = v1::CopyHolderJob { holder: holder.to_string() };
+            let former_holders = state.holders_kept_by(holder).map(|id| id.to_string()).collect();
+            let copy = v1::CopyHolderJob { holder: holder.to_string(), former_holders };
             let job = access.job(v1::backup_job::Operation::CopyHolder(copy));
             Ok(Reply::Problem(api.host.run_backup_job(None, job).await.err().map(|failure| failure.message)))
         }

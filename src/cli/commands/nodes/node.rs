@@ -6,6 +6,7 @@ use super::stranding::NodeVolumes;
 use crate::client::operation::Follower;
 use crate::client::{Client, request};
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
+use crate::commands::projects::manage;
 use crate::commands::routing::dns::departure;
 use crate::confirm;
 use crate::failure::{Failure, from_status};
@@ -13,8 +14,9 @@ use crate::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plai
 use crate::views;
 use clap::{Args, Subcommand};
 use nodectl_model::cluster::addresses::public_ips;
+use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::cluster::{disposable, own_leave};
-use nodectl_model::finding::{Finding, code};
+use nodectl_model::finding::Finding;
 use nodectl_model::operation::Step;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::node_maintenance_client::NodeMaintenanceClient;
@@ -325,7 +327,8 @@ pub async fn label(args: NodeLabelArguments, client: Client) -> anyhow::Result<(
 
 pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let losses = NodeVolumes::fetch(&args.node, &client).await?.removal_losses;
+    let volumes = NodeVolumes::fetch(&args.node, &client).await?.without_replicated();
+    let losses = &volumes.removal_losses;
     let status = client.cluster().await?.status(request(ClusterStatusRequest {})).await;
     let nodes = status.map(|status| status.into_inner().nodes).unwrap_or_default();
 
@@ -334,7 +337,10 @@ pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()>
     // The server refuses to remove a node that is up, whatever the consent.
     let mut listed = nodes.iter().filter_map(|view| view.node.as_ref());
     let is_up = listed.any(|it| [&it.name, &it.id].contains(&&args.node) && it.status() == NodeStatus::Up);
-    if !is_up && !args.yes && !losses.lacking_consent(&args.accept).is_empty() {
+    // A server of 0.8 sends no findings.
+    let is_unjudged = losses.lacking_consent(&[]).is_empty() && !volumes.is_empty();
+    let needs_consent = !losses.lacking_consent(&args.accept).is_empty();
+    if !is_up && !args.yes && (needs_consent || is_unjudged && confirm::is_interactive(&out)) {
         if !confirm::is_interactive(&out) {
             return Err(losses.refusal(&args.accept, "--yes"));
         }
@@ -387,10 +393,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
             .into());
     }
 
-    let volumes = NodeVolumes::fetch(&node, &client).await?;
-    // A forced leave also strands a volume whose move fails.
-    let may_keep_data = args.force && !volumes.is_empty();
-    let losses = volumes.leave_losses;
+    let losses = NodeVolumes::fetch(&node, &client).await?.leave_losses;
     let open = losses.lacking_consent(&args.accept);
     let asks = !open.is_empty() && !args.yes && confirm::is_interactive(&out);
     if !open.is_empty() && !asks && !args.force {
@@ -401,8 +404,8 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
         LeaveNodeRequest { node: node.clone(), force: args.force, accepted_findings: args.accept };
     let mut consent = confirm::Consent::default();
     if asks {
-        // A volume that cannot move may hold back others, and keeps the node's backups in use.
-        message.force |= open.iter().any(|finding| finding.code == code::STRANDED_VOLUME);
+        // During an upgrade, the cluster knows no consent to single findings.
+        message.force |= manage::list_apps(&client).await?.feature_level < LEVEL_9;
         if !message.force {
             message.accepted_findings.extend(open.iter().map(Finding::id));
         }
@@ -412,6 +415,8 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
                 .await?;
     }
 
+    // A consent also covers data whose copy fails on the way.
+    let may_keep_data = message.force || !message.accepted_findings.is_empty();
     let message = consent.attach(request(message));
     let reply = NodeMaintenanceClient::new(client.channel().await?).leave(message).await;
     if !follow_leave(&out, &client, reply.map_err(from_status)?.into_inner()).await? {
@@ -421,7 +426,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     losses.warn_of_stranded_volumes(&node);
     warn_of_remaining_voters(&node, &status.nodes);
     super::rotate_keys::suggest_after_removal(&node, &status.nodes, &out);
-    report_left(&out, node, may_keep_data || !losses.lacking_consent(&[]).is_empty())
+    report_left(&out, node, may_keep_data)
 }
 
 pub(super) fn report_left(out: &Out, node: String, may_keep_data: bool) -> anyhow::Result<ExitCode> {

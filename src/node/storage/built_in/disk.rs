@@ -4,6 +4,7 @@ use super::{DIRECTORY, PART_BYTES};
 use bytes::Bytes;
 use nodectl_agent::disk::Floor;
 use nodectl_backup::{Directory, Error, Files, check_path};
+use nodectl_model::backup::handover;
 use nodectl_model::resources;
 use nodectl_proto::v1::backup_file_request::Action;
 use nodectl_proto::v1::backup_job_failure::Kind;
@@ -13,6 +14,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 const SHARE_PERCENT: u64 = 20;
+/// The files of a leaving holder leave the rest of the share to this node's own backups.
+const HANDOVER_PERCENT: u64 = 15;
 /// For the jobs that free space: a prune rewrites packs, and a base backup takes the place of WAL.
 const SHARE_WITH_RESERVE_PERCENT: u64 = 25;
 /// Files up to this size take no part of the reserve, so that a prune can lock and index on any disk.
@@ -33,6 +36,26 @@ struct Space {
 enum Limit {
     Share(u64),
     Floor(u64),
+}
+
+/// The reason for a write, which decides how large the store may grow for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Handover,
+    Backup,
+    FreeSpace,
+}
+
+impl Purpose {
+    fn of(request: &Request) -> Self {
+        if request.uses_reserve {
+            Purpose::FreeSpace
+        } else if Path::new(&request.path).starts_with(handover::DIRECTORY) {
+            Purpose::Handover
+        } else {
+            Purpose::Backup
+        }
+    }
 }
 
 /// Deletes images and build cache for a file of this many bytes.
@@ -83,7 +106,7 @@ impl Disk {
                     return Err(Error::Invalid(format!("the upload of {path} is longer than announced")));
                 }
                 if *offset == 0 {
-                    self.admit(*length, request.uses_reserve)?;
+                    self.admit(*length, Purpose::of(request))?;
                 }
                 self.files.put_part(path, *upload, *offset, *length, content)?;
             }
@@ -101,11 +124,11 @@ impl Disk {
     }
 
     /// Counts a new file, unless it does not fit.
-    fn admit(&self, bytes: u64, uses_reserve: bool) -> Result<(), Error> {
-        let mut limit = self.count(bytes, uses_reserve)?;
+    fn admit(&self, bytes: u64, purpose: Purpose) -> Result<(), Error> {
+        let mut limit = self.count(bytes, purpose)?;
         if let Some(Limit::Floor(_)) = limit {
             (self.make_room)(bytes);
-            limit = self.count(bytes, uses_reserve)?;
+            limit = self.count(bytes, purpose)?;
         }
 
         let (cause, exceeded_share_bytes) = match limit {
@@ -135,32 +158,36 @@ impl Disk {
     }
 
     /// Adds a file to the size of the store, or returns the limit that it would pass.
-    fn count(&self, bytes: u64, uses_reserve: bool) -> Result<Option<Limit>, Error> {
+    fn count(&self, bytes: u64, purpose: Purpose) -> Result<Option<Limit>, Error> {
         let space = self.measure()?;
         let mut used = self.used.lock().expect("no panic while it is held");
 
         let is_usable = |(used_bytes, at): &(u64, Instant)| {
-            at.elapsed() < MEASUREMENT_VALID_FOR && !uses_reserve
-                || refusal(space, *used_bytes, bytes, uses_reserve).is_none()
+            at.elapsed() < MEASUREMENT_VALID_FOR && purpose != Purpose::FreeSpace
+                || refusal(space, *used_bytes, bytes, purpose).is_none()
         };
         let (used_bytes, measured_at) = match used.filter(is_usable) {
             Some(known) => known,
             None => (self.files.list(".")?.iter().map(|(_, size)| size).sum(), Instant::now()),
         };
 
-        let limit = refusal(space, used_bytes, bytes, uses_reserve);
+        let limit = refusal(space, used_bytes, bytes, purpose);
         *used = Some((used_bytes + if limit.is_none() { bytes } else { 0 }, measured_at));
         Ok(limit)
     }
 }
 
 /// The limit that a file of `bytes` would pass in a store of `used_bytes`.
-fn refusal(space: Space, used_bytes: u64, bytes: u64, uses_reserve: bool) -> Option<Limit> {
-    if uses_reserve && bytes <= SMALL_FILE_BYTES {
+fn refusal(space: Space, used_bytes: u64, bytes: u64, purpose: Purpose) -> Option<Limit> {
+    if purpose == Purpose::FreeSpace && bytes <= SMALL_FILE_BYTES {
         return None;
     }
 
-    let percent = if uses_reserve { SHARE_WITH_RESERVE_PERCENT } else { SHARE_PERCENT };
+    let percent = match purpose {
+        Purpose::Handover => HANDOVER_PERCENT,
+        Purpose::Backup => SHARE_PERCENT,
+        Purpose::FreeSpace => SHARE_WITH_RESERVE_PERCENT,
+    };
     let share_bytes = space.total_bytes / 100 * percent;
     if used_bytes.saturating_add(bytes) > share_bytes {
         return Some(Limit::Share(share_bytes));
@@ -178,23 +205,21 @@ mod tests {
     #[test]
     fn store_stays_within_its_share_and_writes_down_to_the_floor() {
         let floor = Some(Limit::Floor(100 * MB));
-        for (free, used, file, uses_reserve, expected) in [
-            (1500, 380, 20, false, None),
-            (1500, 381, 20, false, Some(Limit::Share(400 * MB))),
-            (1500, 480, 20, true, None),
-            (1500, 481, 20, true, Some(Limit::Share(500 * MB))),
-            (120, 0, 20, false, None),
-            (119, 0, 20, false, floor),
-            (119, 0, 20, true, floor),
-            (10, 900, 1, true, None),
-            (10, 0, 1, false, floor),
+        for (free, used, file, purpose, expected) in [
+            (1500, 380, 20, Purpose::Backup, None),
+            (1500, 381, 20, Purpose::Backup, Some(Limit::Share(400 * MB))),
+            (1500, 480, 20, Purpose::FreeSpace, None),
+            (1500, 481, 20, Purpose::FreeSpace, Some(Limit::Share(500 * MB))),
+            (120, 0, 20, Purpose::Backup, None),
+            (119, 0, 20, Purpose::Backup, floor),
+            (119, 0, 20, Purpose::FreeSpace, floor),
+            (10, 900, 1, Purpose::FreeSpace, None),
+            (10, 0, 1, Purpose::Backup, floor),
+            (1500, 280, 20, Purpose::Handover, None),
+            (1500, 281, 20, Purpose::Handover, Some(Limit::Share(300 * MB))),
         ] {
             let space = Space { total_bytes: 2000 * MB, free_bytes: free * MB, floor_bytes: 100 * MB };
-            assert_eq!(
-                refusal(space, used * MB, file * MB, uses_reserve),
-                expected,
-                "{free} free, {used} used"
-            );
+            assert_eq!(refusal(space, used * MB, file * MB, purpose), expected, "{free} free, {used} used");
         }
     }
 

@@ -8,11 +8,17 @@ use std::collections::BTreeSet;
 /// A prune may change the source during a pass. Later passes copy only the difference.
 const PASSES_MAX: usize = 10;
 
-/// Makes the keeper's directory for `holder` equal to the holder's store. The holder's own directories for former
-/// holders go beside it. A copy that does not fit is deleted again.
-pub(in crate::storage) fn copy(source: &dyn Files, keeper: &dyn Files, holder: &str) -> Result<(), Error> {
+/// Makes the keeper's directory for `holder` equal to the holder's store. The directories of the `former_holders` that
+/// it keeps go beside it. Any other is a leftover, and must not replace the real one. A copy that does not fit is
+/// deleted again.
+pub(crate) fn copy(
+    source: &dyn Files,
+    keeper: &dyn Files,
+    holder: &str,
+    former_holders: &[String],
+) -> Result<(), Error> {
     let mut parts = vec![(String::new(), format!("{DIRECTORY}/{holder}"))];
-    for former in source.children(DIRECTORY)?.1 {
+    for former in former_holders {
         let directory = format!("{DIRECTORY}/{former}");
         parts.push((directory.clone(), directory));
     }
@@ -117,7 +123,7 @@ mod tests {
         keeper.put("former/b/left-by-an-earlier-attempt", &["old".into()]).unwrap();
         keeper.put("volumes/own", &["own".into()]).unwrap();
 
-        copy(&source, &keeper, "b").unwrap();
+        copy(&source, &keeper, "b", &["a".to_owned()]).unwrap();
         assert_eq!(
             find_files(keeper_root.path()),
             "./former/a/volumes/default/wiki/data.1/config\n./former/b/volumes/default/locks/data.1/config\n./volumes/own\n"
@@ -128,5 +134,18 @@ mod tests {
             find_files(keeper_root.path()),
             "./former/b/volumes/default/locks/data.1/config\n./volumes/own\n"
         );
+    }
+
+    #[test]
+    fn leftover_of_a_failed_copy_does_not_replace_the_real_one() {
+        let source_root = tempfile::tempdir().unwrap();
+        let keeper_root = tempfile::tempdir().unwrap();
+        let source = Directory::new(source_root.path());
+        let keeper = Directory::new(keeper_root.path());
+        source.put("former/a/partial", &["part".into()]).unwrap();
+        keeper.put("former/a/whole", &["content".into()]).unwrap();
+
+        copy(&source, &keeper, "b", &[]).unwrap();
+        assert_eq!(find_files(keeper_root.path()), "./former/a/whole\n");
     }
 }

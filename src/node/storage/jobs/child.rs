@@ -142,7 +142,7 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
         Operation::CopyHolder(job) => {
             let source =
                 Client::new(v1::BackupJobStore { holder: job.holder.clone(), ..settings.clone() }, false);
-            handover::copy(&source, &Client::new(settings.clone(), false), &job.holder)?;
+            handover::copy(&source, &Client::new(settings.clone(), false), &job.holder, &job.former_holders)?;
         }
         Operation::SweepKeeper(job) => handover::sweep(&Client::new(settings.clone(), false), &job.kept)?,
         Operation::Database(job) => {
