@@ -146,7 +146,10 @@ impl Access {
     }
 
     fn job_with_marker(&self, marker: String, operation: Operation) -> v1::BackupJob {
-        if let Some(holder) = holder_of_archive(&operation).filter(|id| Some(*id) != self.store.holder) {
+        // A rebuild reads a holder's files as a plain directory.
+        if self.built_in.is_some()
+            && let Some(holder) = holder_of_archive(&operation).filter(|id| Some(*id) != self.store.holder)
+        {
             return self.on_holder(holder).job_with_marker(marker, operation);
         }
 

@@ -206,8 +206,7 @@ pub fn subjects(state: &ClusterState) -> BTreeSet<Subject> {
     let mut all: BTreeSet<Subject> =
         volumes.chain(recorded).chain(state.recovery_key.map(|_| Subject::Cluster)).collect();
 
-    // The servers have the state and its copies already, and nothing could be rebuilt from a lost cluster's disks.
-    if state.backup_store().is_some_and(|store| store.is_built_in()) {
+    if state.backup_store().is_some_and(|store| store.is_built_in() && !state.backs_up_state_to(&store)) {
         all.remove(&Subject::Cluster);
     }
     all

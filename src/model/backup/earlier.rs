@@ -5,12 +5,11 @@
 //! as it may hold a backup that has not expired.
 
 use super::source::{self, SOURCES};
-use super::{Repository, Store, built_in};
+use super::{Repository, Store, Subject, built_in};
 use crate::ClusterState;
 use crate::cluster::features::LEVEL_8;
 use crate::cluster::records::BACKUP_STORE;
 use crate::cluster::settings::SettingChange;
-use crate::ids::NodeId;
 
 /// Begins the id of such a source. The id of the store follows.
 pub const SOURCE_PREFIX: &str = "earlier-";
@@ -67,10 +66,12 @@ impl ClusterState {
             return store.id();
         }
 
-        let subject = self.repository_subject(path);
-        let record = subject.as_ref().and_then(|it| self.volumes.get(it.volume()?));
-        let last = stored.and_then(|it| built_in::holder_in(&it.store_id));
-        let holder: Option<NodeId> = record.and_then(|it| self.backup_holder(it.node)).or(last);
+        let present = match self.repository_subject(path) {
+            Some(Subject::Volume(key)) => self.volumes.get(&key).and_then(|it| self.backup_holder(it.node)),
+            Some(Subject::Cluster) => self.state_holder(),
+            None => None,
+        };
+        let holder = present.or(stored.and_then(|it| built_in::holder_in(&it.store_id)));
         Store { holder: holder.filter(|id| self.keeper_of(*id).is_some()), ..store.clone() }.id()
     }
 

@@ -6,7 +6,7 @@
 //! password.nodectl-backup     the password of every repository, sealed to the recovery key
 //! cluster/                    a restic repository; each snapshot holds
 //!   state.nodectl-backup        the state and the keyring, sealed to the recovery key
-//!   blobs/HEX                   the blobs of the current releases' images
+//!   blobs/HEX                   the blobs of the current releases' images, except in the built-in store
 //! ```
 
 use std::time::Duration;
@@ -20,3 +20,5 @@ pub const PASSWORD_FILE: &str = "password.nodectl-backup";
 pub const CLUSTER_REPOSITORY: &str = "cluster";
 pub const STATE_FILE: &str = "state.nodectl-backup";
 pub const BLOBS_DIRECTORY: &str = "blobs";
+/// The label of a snapshot of the cluster in the built-in store. Its value is the id of the node that holds it.
+pub const HOLDER_LABEL: &str = "holder";

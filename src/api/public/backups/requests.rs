@@ -129,7 +129,7 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
 
     // A restored cluster needs the app and the secrets that go with the data.
     let is_outdated = state.repository(&store, &Subject::Cluster).fingerprint != state.recovery_fingerprint();
-    let has_cluster = state.recovery_key.is_some() && !store.is_built_in();
+    let has_cluster = state.backs_up_state_to(&store);
     if selector.sees_cluster && selector.app.is_some() && has_cluster && is_outdated {
         subjects.insert(0, Subject::Cluster);
     }

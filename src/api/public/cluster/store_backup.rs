@@ -21,7 +21,7 @@ impl Api {
     pub(crate) async fn back_up_cluster(
         &self,
         job: v1::BackupJob,
-        labels: BTreeMap<String, String>,
+        mut labels: BTreeMap<String, String>,
     ) -> Result<v1::StoredSnapshot, BackupJobFailure> {
         let invalid = |message: &str| BackupJobFailure::new(Kind::Invalid, message);
         let view =
@@ -52,13 +52,14 @@ impl Api {
         let mut saved = BTreeSet::new();
         let mut gaps = Vec::new();
         let current = current_images(&state);
-        let bases = state.base_images_to_back_up();
-        if !bases.omitted.is_empty() {
-            // Not a gap, which would fail every backup.
-            tracing::warn!(images = ?bases.omitted, "the cluster's backup omits base images beyond its size limit");
-        }
-        let mut wanted = &state.images_missing_from_store() | &bases.included;
-        wanted.extend(current.keys().cloned());
+        let wanted = match job.store.as_ref().filter(|store| !store.holder.is_empty()) {
+            // Images would crowd the volumes out of the built-in store's share.
+            Some(built_in) => {
+                labels.insert(layout::HOLDER_LABEL.to_owned(), built_in.holder.clone());
+                BTreeSet::new()
+            }
+            None => images_to_back_up(&state),
+        };
         for image in wanted {
             let Err(error) = self.link_image(&images, &image, directory.path()).await else {
                 saved.insert(image);
@@ -119,6 +120,18 @@ impl Api {
 
         tokio::task::spawn_blocking(link).await.map_err(|error| HostError::Failed(error.to_string()))?
     }
+}
+
+fn images_to_back_up(state: &ClusterState) -> BTreeSet<Digest> {
+    let bases = state.base_images_to_back_up();
+    if !bases.omitted.is_empty() {
+        // Not a gap, which would fail every backup.
+        tracing::warn!(images = ?bases.omitted, "the cluster's backup omits base images beyond its size limit");
+    }
+
+    let mut images = &state.images_missing_from_store() | &bases.included;
+    images.extend(current_images(state).into_keys());
+    images
 }
 
 /// The images of current releases, running instances and stacks, with their names.

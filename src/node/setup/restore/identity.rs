@@ -108,7 +108,7 @@ fn replace_owner(
     Ok(store.owner)
 }
 
-fn set_role(state: &mut ClusterState, is_rehearsal: bool) -> anyhow::Result<()> {
+pub(super) fn set_role(state: &mut ClusterState, is_rehearsal: bool) -> anyhow::Result<()> {
     if is_rehearsal {
         println!(
             "this cluster is a rehearsal: the store is unchanged, backups and jobs are off, and DNS, addresses, \

@@ -7,6 +7,7 @@
 //! The directory becomes a node's only with the last step, so no app can start before its data is there. Until
 //! then `DATA/restore/` marks it as unfinished, and another run keeps whatever is complete.
 
+mod built_in;
 mod choice;
 mod databases;
 mod forecast;
@@ -83,7 +84,9 @@ pub(crate) fn restore(
     let url = from.store.url.clone();
     let source = Source::open(from.store, from.credentials, (from.key, from.previous_keys), from.at_ms)
         .with_context(|| format!("could not restore from {url}"))?;
-    let obstacle = take_over::check_owner(&source.access, from.role)?;
+    // No other cluster writes to a built-in store, so it has no owner to ask or to replace.
+    let holder = source.holder();
+    let obstacle = if holder.is_none() { take_over::check_owner(&source.access, from.role)? } else { None };
     let is_rehearsal = from.role == RestoreRole::Rehearsal;
     let dir = open_dir(&choice.data_dir)?;
 
@@ -93,7 +96,12 @@ pub(crate) fn restore(
         let keys = recovery::server_keys(&keys)?;
         println!("restoring the cluster as of {}", format_time(made_at_ms, "UTC"));
 
-        let mut warnings = restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?;
+        let mut warnings = match holder {
+            Some(_) => {
+                vec!["the built-in store has no images: load or build those that no registry has".into()]
+            }
+            None => restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?,
+        };
         warnings.extend(databases::restore(&source, &mut view.state, from.accepts_data_loss)?);
         warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms, is_rehearsal)?);
         if is_rehearsal {
@@ -108,8 +116,14 @@ pub(crate) fn restore(
         extend_deadlines(&mut view.state, clock::now());
         warnings.extend(forecast::unplaced(&view.state, choice, &name, dir.node));
 
-        let vault = Vault::of_server(keys.clone());
-        warnings.extend(identity::renew_for_store(&source, &mut view.state, &vault, is_rehearsal, obstacle)?);
+        let state = &mut view.state;
+        if let Some(holder) = holder {
+            built_in::adopt(&source, holder, state, &dir)?;
+            identity::set_role(state, is_rehearsal)?;
+        } else {
+            let vault = Vault::of_server(keys.clone());
+            warnings.extend(identity::renew_for_store(&source, state, &vault, is_rehearsal, obstacle)?);
+        }
         warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         recovery::found_again(choice, &dir, view, &keys.get(), advertise, wrapping)
     };

@@ -8,6 +8,7 @@ use nodectl_controller::backups::Access;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::backup::{Credentials, Store};
+use nodectl_model::ids::NodeId;
 use nodectl_proto::backup::{self, RecoveryKey, Sealed, layout};
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
@@ -74,6 +75,11 @@ impl Source {
             source.run(Operation::ReadFile(v1::ReadFileJob { path: layout::MARKER_FILE.into() }))?.content;
         let snapshots = choice::states(states, String::from_utf8_lossy(&marker.unwrap_or_default()).trim());
         Ok(Self { at_ms, snapshots, ..source })
+    }
+
+    /// The node whose part of a built-in store this is; `None` for a bucket or a directory.
+    pub fn holder(&self) -> Option<NodeId> {
+        self.snapshots.last()?.labels.get(layout::HOLDER_LABEL)?.parse().ok()
     }
 
     /// Downloads the newest snapshot of the cluster whose state can be read.
@@ -191,8 +197,8 @@ impl Source {
     fn explain_missing_password(&self) -> anyhow::Error {
         match self.volume_repositories() {
             Ok(repositories) if !repositories.is_empty() => anyhow!(
-                "it has backups of volumes, but lacks {}: the cluster itself was never backed up, as with \
-                 `nodectl dev`, or the file was deleted. With the password from `nodectl backups password`, \
+                "it has backups of volumes, but lacks {}: the cluster itself was never backed up here, as with \
+                 `nodectl dev` or a server's own part of the built-in store, or the file was deleted. With the password from `nodectl backups password`, \
                  restic can still restore the volumes",
                 layout::PASSWORD_FILE
             ),

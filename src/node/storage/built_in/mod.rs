@@ -8,7 +8,7 @@
 
 pub(super) mod client;
 mod disk;
-pub(super) mod handover;
+pub(crate) mod handover;
 
 use crate::member::Cluster;
 use crate::run::Context;
