@@ -255,6 +255,17 @@ impl Pass<'_> {
             }));
         }
 
+        // A node that leaves has sent these.
+        for record in view.deleted_volumes().filter(|record| volumes.is_staged(record)) {
+            let _moving = lock_moves();
+            results.push(volumes.add_to_trash(
+                &volumes.staged(&record),
+                &record,
+                view.version.incarnation,
+                self.now,
+            ));
+        }
+
         results.push(for_each(volumes.list_trash(), |entry| self.reconcile_trash(entry, &needs_space)));
         results.push(volumes.empty_trash(Timestamp::default()));
         results.push(volumes.prune_ledger(|claim| fate(claim, volumes.node, view) == Fate::Delete));
@@ -326,18 +337,24 @@ impl Pass<'_> {
         // A restored cluster may not know the volume. The mark on the disk then decides.
         let must_stay = if is_deleted(claim, view) { is_protected(claim, view) } else { entry.is_protected };
         let has_expired = entry.held_since.saturating_add(HELD_FOR) < self.now && !must_stay;
+        let mut evicted = None;
         let reason = match fate(claim, self.volumes.node, view) {
             Fate::Delete => "it was purged",
             Fate::Vouch => return self.volumes.vouch_in_trash(entry, view.version.incarnation),
             _ if has_expired => "it expired",
-            _ if is_expendable(claim, view) && needs_space(entry) => "the disk is low on space",
+            _ if is_expendable(claim, view) && needs_space(entry) => {
+                evicted = view.deleted_volumes().find(|record| claim.is_of(record));
+                "the disk is low on space"
+            }
             Fate::Keep | Fate::Hold => {
                 let _moving = lock_moves();
                 return self.volumes.set_protected(entry, must_stay || is_replaced(claim, view)).map(drop);
             }
         };
         tracing::info!(volume = %claim.key(), reason, "deleting a volume from the trash");
-        self.volumes.purge(&self.volumes.set_protected(entry, false)?)
+        self.volumes.purge(&self.volumes.set_protected(entry, false)?)?;
+        self.volumes.evicted().extend(evicted);
+        Ok(())
     }
 }
 

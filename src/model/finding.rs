@@ -22,13 +22,11 @@ pub mod code {
     pub const REMOVED_PROCESS: &str = "removed-process";
     pub const REMOVED_ROUTE: &str = "removed-route";
     pub const REPLACED_ENVIRONMENT: &str = "replaced-environment";
+    pub const RESET_SETTING: &str = "reset-setting";
     pub const ROLLBACK: &str = "rollback";
     pub const STRANDED_VOLUME: &str = "stranded-volume";
     pub const UNCHECKED_TAG: &str = "unchecked-tag";
     pub const UNDONE_EDIT: &str = "undone-edit";
-
-    /// Those of the removal of a node or a tenant.
-    pub const LOSSES: [&str; 4] = [LOST_BACKUP, LOST_LAST_COPY, LOST_TRASH, STRANDED_VOLUME];
 }
 
 /// Marks a warning in a list of notes.

@@ -1,5 +1,7 @@
 //! Takes a node out of the cluster. It is removed last, when the cluster needs nothing from its machine.
 
+mod trash;
+
 use crate::Error;
 use crate::attempt::{Attempt, Progress, unknown_step, waiting};
 use crate::database::relocation;
@@ -7,6 +9,7 @@ use crate::effect::NodeEffect;
 use crate::kinds::{Declaration, LONG_TIMEOUT, STEP_TIMEOUT, Undo};
 use crate::node_mode;
 use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::servers::{voters_wanted, voters_wanted_in};
@@ -78,6 +81,15 @@ pub(crate) fn check(state: &ClusterState, plan: &NodeLeave) -> Result<(), Error>
 
 /// The data that the leave would end or strand, if everything that can move does.
 pub fn losses(state: &ClusterState, plan: &NodeLeave) -> Vec<Finding> {
+    let staying_volumes = staying_volumes(state, plan);
+    let backups_obstacle = describe_missing_keeper(state, plan);
+    let moves_trash = backups_obstacle.is_none();
+    let leave = Leave { node: plan.node, staying_volumes, backups_obstacle, moves_trash };
+    state.losses(&Removal::Leave(leave), state.now)
+}
+
+/// The node's volumes that cannot move, each with the reason.
+fn staying_volumes(state: &ClusterState, plan: &NodeLeave) -> BTreeMap<VolumeKey, String> {
     let mut staying_volumes = BTreeMap::new();
     for group in state.nodes.get(&plan.node).into_iter().flat_map(|node| groups_on(state, node)) {
         let Some(obstacle) = lasting_obstacle(&group) else { continue };
@@ -90,9 +102,7 @@ pub fn losses(state: &ClusterState, plan: &NodeLeave) -> Vec<Finding> {
             staying_volumes.insert(record.key.clone(), describe_staying_member(state, plan, database));
         }
     }
-
-    let backups_obstacle = describe_missing_keeper(state, plan);
-    state.losses(&Removal::Leave(Leave { node: plan.node, staying_volumes, backups_obstacle }), state.now)
+    staying_volumes
 }
 
 /// The data that the node's removal ends or strands, once nothing moves any more.
@@ -101,12 +111,14 @@ fn final_losses(state: &ClusterState, plan: &NodeLeave) -> Vec<Finding> {
     let staying_volumes = state.volumes_on(plan.node).map(|it| (it.key.clone(), reason.to_owned())).collect();
     let backups_obstacle = match plan.keeper.and_then(|keeper| state.nodes.get(&keeper)) {
         Some(keeper) if keeper.draining => Some(format!("{} is being drained too", keeper.name)),
+        Some(keeper) if keeper.status != NodeStatus::Up => Some(format!("{} is down", keeper.name)),
         Some(_) => None,
         None => {
             Some(describe_missing_keeper(state, plan).unwrap_or_else(|| "no node has taken them".to_owned()))
         }
     };
-    state.losses(&Removal::Leave(Leave { node: plan.node, staying_volumes, backups_obstacle }), state.now)
+    let leave = Leave { node: plan.node, staying_volumes, backups_obstacle, moves_trash: false };
+    state.losses(&Removal::Leave(leave), state.now)
 }
 
 /// The reason that no node can be asked to keep the node's backups.
@@ -168,10 +180,12 @@ pub(crate) fn next(attempt: &mut Attempt, plan: NodeLeave, step: Step) -> Result
             ));
         }
         Step::MoveImages => {
-            return match await_images(attempt, &node)? {
-                Progress::Done => copy_backups(attempt, plan),
-                pending => Ok(pending),
-            };
+            let progress = await_images(attempt, &node)?;
+            if progress == Progress::Done {
+                copy_backups(attempt, plan)?;
+                trash::hand_over(attempt, node.id)?;
+            }
+            return Ok(progress);
         }
         Step::AwaitClients => {
             let findings = final_losses(&attempt.state, &plan);
@@ -185,7 +199,14 @@ pub(crate) fn next(attempt: &mut Attempt, plan: NodeLeave, step: Step) -> Result
             }
             return await_clients(attempt, &node);
         }
-        Step::MoveVote => return await_vote(attempt, &node),
+        Step::MoveVote => {
+            let progress = await_vote(attempt, &node)?;
+            // The last check that can still be undone.
+            if progress == Progress::Done {
+                check_consent(&plan, &final_losses(&attempt.state, &plan))?;
+            }
+            return Ok(progress);
+        }
         Step::RemoveNode if attempt.elapsed() < REMOVAL_DELAY => return waiting(""),
         Step::RemoveNode => {
             // Only now, because a holder that stays goes on using its own files.
@@ -250,7 +271,9 @@ fn drain(attempt: &mut Attempt, plan: &NodeLeave, node: &Node) -> Result<Progres
     if node.status != NodeStatus::Up && !groups.is_empty() && !plan.may_strand() {
         return waiting(format!("{} is down, and still has volumes", node.name));
     }
-    check_consent(plan, &losses(state, plan))?;
+    if !staying_volumes(state, plan).is_empty() {
+        check_consent(plan, &losses(state, plan))?;
+    }
     if let Some(reason) = pending_volume(state, node, &groups).or_else(|| pending_database(state, plan)) {
         return waiting(reason);
     }
@@ -334,10 +357,10 @@ fn await_images(attempt: &mut Attempt, node: &Node) -> Result<Progress, Error> {
 
 /// Copies the node's part of the built-in store to the first node that has room for it. If none has, the next step
 /// asks for consent.
-fn copy_backups(attempt: &mut Attempt, plan: NodeLeave) -> Result<Progress, Error> {
+fn copy_backups(attempt: &mut Attempt, plan: NodeLeave) -> Result<(), Error> {
     let state = attempt.state.clone();
     if plan.keeper.is_some() || !state.holds_backups(plan.node) {
-        return Ok(Progress::Done);
+        return Ok(());
     }
 
     for keeper in state.keeper_candidates(plan.node).into_iter().take(KEEPERS_TRIED_MAX) {
@@ -349,11 +372,11 @@ fn copy_backups(attempt: &mut Attempt, plan: NodeLeave) -> Result<Progress, Erro
         let effect = NodeEffect::CopyBackups { holder: plan.node, keeper: keeper.id };
         let Some(problem) = attempt.unless_cancelled::<Option<String>>(effect)? else {
             attempt.save_plan(Plan::NodeLeave(NodeLeave { keeper: Some(keeper.id), ..plan }))?;
-            return Ok(Progress::Done);
+            return Ok(());
         };
         attempt.operation.note(format!("warning: {} cannot take the backups: {problem}", keeper.name));
     }
-    Ok(Progress::Done)
+    Ok(())
 }
 
 fn await_clients(attempt: &mut Attempt, node: &Node) -> Result<Progress, Error> {

@@ -1,7 +1,7 @@
 //! The one place that maps the API's fields for single consents, such as `leave_volumes`, to accepted findings.
 
 use crate::v1;
-use nodectl_model::finding::code::{FORMER_NAME, LEFT_VOLUME, LOSSES, REPLACED_ENVIRONMENT};
+use nodectl_model::finding::code::{FORMER_NAME, LEFT_VOLUME, REPLACED_ENVIRONMENT};
 use nodectl_model::finding::{Finding, Level};
 use std::collections::BTreeSet;
 
@@ -100,11 +100,6 @@ impl v1::PlanReply {
         }
         findings
     }
-}
-
-/// The consent to every loss of data in the removal of a node or a tenant.
-pub fn of_all_losses() -> Vec<String> {
-    LOSSES.map(str::to_owned).to_vec()
 }
 
 /// The code in an id, or the code itself.

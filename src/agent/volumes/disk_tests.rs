@@ -39,6 +39,7 @@ fn view(incarnation: u64, live: &[&VolumeRecord], deleted: &[&VolumeRecord]) -> 
             written_until: None,
             layer: None,
             is_orphaned: false,
+            removed_tenant: None,
         };
         state.trash.insert(deleted.key(), Arc::new(deleted));
     }

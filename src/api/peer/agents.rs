@@ -4,6 +4,9 @@ use super::identity::{check_session, may_lease, must_claim, session_of};
 use super::projection;
 use crate::stream::Reply;
 use crate::{Api, Fault};
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::trash::VolumeChange;
+use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::Session;
 use nodectl_model::cluster::condition::{Kind, Observer};
 use nodectl_model::command::{Action, NodeFacts, Report};
@@ -174,6 +177,22 @@ impl v1::agents_server::Agents for Api {
         let state = self.view(false).await?.state;
         let volumes = state.volumes_kept_on(node).map(v1::VolumeRecord::from).collect();
         Ok(Response::new(v1::ConfirmVolumesReply { volumes }))
+    }
+
+    async fn report_eviction(
+        &self,
+        request: Request<v1::VolumeRecord>,
+    ) -> Result<Response<v1::Nothing>, Status> {
+        let node = node_of(&request)?;
+        let record =
+            VolumeRecord::try_from(request.into_inner()).map_err(|it| Fault::Invalid(it.to_string()))?;
+        // A node speaks only for its own disk.
+        let change = VolumeChange::Evict(VolumeRecord { node, ..record });
+        self.store
+            .propose("node", Action::Maintain(Maintenance::ChangeVolumes(change)))
+            .await
+            .map_err(Fault::from)?;
+        Ok(Response::new(v1::Nothing {}))
     }
 
     async fn report_findings(

@@ -90,7 +90,7 @@ impl Archiver {
 
     /// Also reaches the archives of removed databases.
     pub(super) async fn expire_periodically(self) {
-        sleep(FIRST_EXPIRY_DELAY).await;
+        self.purge_for(FIRST_EXPIRY_DELAY).await;
         loop {
             match self.archive_owners().await {
                 Ok(owners) => {
@@ -106,7 +106,7 @@ impl Archiver {
             if let Err(error) = self.sweep_keepers().await {
                 tracing::warn!(%error, "could not delete the expired backups of nodes that have left");
             }
-            sleep(EXPIRY_INTERVAL).await;
+            self.purge_for(EXPIRY_INTERVAL).await;
         }
     }
 
@@ -232,7 +232,12 @@ impl Archiver {
 
         let size = reply.database.unwrap_or_default();
         let bytes_per_base = size.base_bytes / reply.snapshots.len().max(1) as u64;
-        Ok(state.makes_room_on(holder, size.wal_bytes + bytes_per_base * count as u64))
+        let freed_bytes = size.wal_bytes + bytes_per_base * count as u64;
+
+        // Each of the holder's archives must free its part, or many small ones would never free enough.
+        let paths = state.databases.values().filter_map(|it| state.database_archive(it)).map(|it| it.path);
+        let archives = paths.filter(|other| built_in::holder_in(other) == Some(holder)).count().max(1);
+        Ok(state.makes_room_on(holder, freed_bytes.saturating_mul(archives as u64)))
     }
 
     /// Keeps the gap after the restore point at `point_ms` from being reported as damage.

@@ -1,21 +1,36 @@
-//! Deletes the archives of removed tenants, a full retention after they are found to have no owner.
+//! Deletes the archives of removed tenants, a full retention after they are found to have no owner, or at once
+//! if the tenant was purged.
 
 use super::catalogue::{self, RETENTION_LABEL};
 use super::{AUTHOR, Archiver};
 use crate::backups::Access;
+use crate::backups::series::is_up;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
-use nodectl_model::database::archive::ROOT;
+use nodectl_model::database::archive::{ORPHANS, ROOT};
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::database_job::Work;
 use nodectl_proto::v1::{self, BackupJobFailure, StoredSnapshot};
+use std::time::Duration;
 
-/// Followed by an archive's path. The record's time is when the archive was found without an owner.
-const ORPHANS: &str = "backup/orphaned-archive/";
+/// The pause between passes while a purged tenant may still have backups.
+const PURGE_INTERVAL: Duration = Duration::from_secs(20);
 
 impl Archiver {
+    /// Lets `duration` pass, but does not keep a purge waiting that long.
+    pub(super) async fn purge_for(&self, duration: Duration) {
+        for _ in 0..duration.as_secs() / PURGE_INTERVAL.as_secs() {
+            tokio::time::sleep(PURGE_INTERVAL).await;
+            let is_wanted = self.store.view().state.purged_tenants().next().is_some();
+            if is_wanted && let Err(error) = self.expire_orphans().await {
+                tracing::warn!(%error, "could not delete the archives of purged tenants");
+            }
+        }
+    }
+
     pub(super) async fn expire_orphans(&self) -> Result<(), BackupJobFailure> {
+        let purged: Vec<String> = self.store.view().state.purged_tenants().map(str::to_owned).collect();
         let access = Access::open(&self.store.view().state, &self.vault)?;
         let mut paths = catalogue::paths(&access, &*self.runner, ROOT).await?;
         let state = self.store.view().state;
@@ -27,6 +42,10 @@ impl Archiver {
         let gone = state.settings_under(ORPHANS).filter(|(known, _)| !paths.iter().any(|path| path == known));
         let mut changes: Vec<_> =
             gone.map(|(path, _)| SettingChange::remove(format!("{ORPHANS}{path}"))).collect();
+        // A holder that is down may still have archives.
+        if state.backup_holders().all(|holder| is_up(&state, holder.id)) {
+            changes.extend(state.finished_purges(&purged, &paths));
+        }
         for path in paths {
             let key = format!("{ORPHANS}{path}");
             let Some(found_ms) = state.setting(&key).map(|record| record.updated_at.unix_ms) else {
@@ -53,7 +72,10 @@ impl Archiver {
     ) -> Result<(), BackupJobFailure> {
         let list = Operation::ListSnapshots(v1::ListSnapshotsJob { repository: path.to_owned() });
         let bases = self.runner.run_job(None, access.job(list)).await?.snapshots;
-        if self.store.now().unix_ms < expiry_ms(&bases, access.store.retention_ms, found_ms) {
+        let has_expired = self.store.now().unix_ms >= expiry_ms(&bases, access.store.retention_ms, found_ms);
+        let state = self.store.view().state;
+        // The tenant may have been brought back during this pass.
+        if state.archive_owner(path).is_some() || !has_expired && !state.is_of_purged_tenant(path) {
             return Ok(());
         }
 

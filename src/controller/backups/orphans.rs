@@ -19,6 +19,9 @@ pub(super) fn clean_up(state: &ClusterState, store: &Store, path: &str, now_ms: 
     if repository.count == 0 {
         return state.repository_removal(path);
     }
+    if state.is_of_purged_tenant(path) {
+        return expire_now(state, repository, now_ms);
+    }
     if repository.orphaned_at_ms.is_some() || state.has_unreadable_tenant() {
         return Vec::new();
     }
@@ -31,6 +34,15 @@ pub(super) fn clean_up(state: &ClusterState, store: &Store, path: &str, now_ms: 
         backup.expires_at_ms = backup.expires_at_ms.max(now_ms.saturating_add(store.retention_ms));
     }
 
+    write(state, Repository { orphaned_at_ms: Some(now_ms), ..repository }, &backups)
+}
+
+fn expire_now(state: &ClusterState, repository: Repository, now_ms: u64) -> Vec<SettingChange> {
+    let mut backups = state.catalogue(&repository);
+    if repository.orphaned_at_ms.is_some() && backups.iter().all(|backup| backup.expires_at_ms <= now_ms) {
+        return Vec::new();
+    }
+    backups.iter_mut().for_each(|backup| backup.expires_at_ms = now_ms);
     write(state, Repository { orphaned_at_ms: Some(now_ms), ..repository }, &backups)
 }
 

@@ -2,8 +2,10 @@
 //! `ClusterState::volumes`, so removing an entry is what deletes data.
 
 mod layers;
+mod nodes;
 mod restores;
 mod standbys;
+mod tenants;
 #[cfg(test)]
 mod tests;
 
@@ -16,7 +18,7 @@ use crate::cluster::node::NodeStatus;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
-use crate::ids::{AppKey, TenantName};
+use crate::ids::AppKey;
 use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
@@ -48,6 +50,11 @@ impl ClusterState {
 
     /// The volumes that can still be undeleted, by key and then oldest first.
     pub fn deleted_volumes(&self, now: Timestamp) -> impl Iterator<Item = &Arc<DeletedVolume>> {
+        self.retained_trash(now).filter(|deleted| deleted.removed_tenant.is_none())
+    }
+
+    /// Like [`Self::deleted_volumes`], with those of removed tenants.
+    pub(crate) fn retained_trash(&self, now: Timestamp) -> impl Iterator<Item = &Arc<DeletedVolume>> {
         self.trash.values().filter(move |deleted| self.is_retained(deleted, now))
     }
 
@@ -55,7 +62,7 @@ impl ClusterState {
     pub(crate) fn trash_of<'a>(&'a self, app: &'a AppKey) -> impl Iterator<Item = &'a DeletedVolume> {
         let first = VolumeKey { app: app.clone(), name: String::new(), slot: 0 };
         let own = self.trash.range((first, 0)..).take_while(move |((key, _), _)| key.app == *app);
-        own.map(|(_, deleted)| &**deleted)
+        own.map(|(_, deleted)| &**deleted).filter(|deleted| deleted.removed_tenant.is_none())
     }
 
     /// # Errors
@@ -68,7 +75,7 @@ impl ClusterState {
         let is_selected = |deleted: &&Arc<DeletedVolume>| {
             selection.contains(&deleted.record.key) && selection.id.is_none_or(|id| id == deleted.id)
         };
-        let lost = self.trash.values().filter(|deleted| self.is_lost_layer(deleted));
+        let lost = self.trash.values().filter(|it| it.removed_tenant.is_none() && self.is_lost_layer(it));
         let found: Vec<_> = self.deleted_volumes(now).chain(lost).filter(is_selected).cloned().collect();
         if found.is_empty() {
             let id = selection.id.map(|id| format!(" with id {id}")).unwrap_or_default();
@@ -123,6 +130,8 @@ impl ClusterState {
             VolumeChange::Undelete { selection, replace } => self.undelete(fx, selection, *replace),
             VolumeChange::Restore(records) => self.restore_volumes(fx, records, "a backup"),
             VolumeChange::Promote { records, outage } => self.promote_volumes(fx, records, *outage),
+            VolumeChange::MoveDeleted { copy, id } => self.move_deleted(fx, copy, *id),
+            VolumeChange::Evict(record) => Ok(self.note_evicted(fx, record)),
             VolumeChange::Move(copies) => self.bind_copies(fx, copies),
             VolumeChange::Reset(selection) => self.reset_volumes(fx, selection),
             VolumeChange::Overwrite { record, app_modified } => {
@@ -163,7 +172,7 @@ impl ClusterState {
         let mut fallbacks = Vec::new();
         for deleted in self.deleted_volumes(self.now) {
             let Some(live) = self.volumes.get(&deleted.record.key) else { continue };
-            let is_expendable = !deleted.is_protected && !deleted.is_replaced && !deleted.was_missing;
+            let is_expendable = !deleted.is_guaranteed() && !deleted.was_missing;
             if is_expendable
                 && live.node != deleted.record.node
                 && self.postgres(&live.key.app).is_none()
@@ -256,11 +265,6 @@ impl ClusterState {
         fx.touched.nodes.insert(deleted.record.node);
         self.trash.insert(deleted.key(), Arc::new(deleted));
         true
-    }
-
-    /// Empties a tenant's trash, so that a later tenant of the same name cannot undelete its data.
-    pub(crate) fn purge_tenant_trash(&mut self, fx: &mut Effects<'_>, tenant: &TenantName) {
-        self.retain_trash(fx, |_, deleted| deleted.record.key.app.tenant != *tenant);
     }
 
     pub(crate) fn is_being_purged(&self, app: &AppKey) -> bool {

@@ -164,7 +164,7 @@ impl ClusterState {
     }
 
     fn repositories_prefix(&self, app: &AppKey) -> String {
-        let created = self.tenant_created_at(&app.tenant).map(|at| format!(".{}", at.unix_ms));
+        let created = self.tenant_data_since(&app.tenant).map(|at| format!(".{}", at.unix_ms));
         format!("volumes/{}{}/{}/", app.tenant, created.unwrap_or_default(), self.backup_directory(app))
     }
 
@@ -191,6 +191,13 @@ impl ClusterState {
 
     /// The inverse of [`Self::repository_path`]; `None` also for the repositories of a removed tenant.
     pub fn repository_subject(&self, path: &str) -> Option<Subject> {
+        let subject = self.subject_named_in(path)?;
+        let has_tenant = subject.app().is_none_or(|app| self.has_tenant(&app.tenant));
+        (has_tenant && self.repository_path(&subject) == path).then_some(subject)
+    }
+
+    /// Like [`Self::repository_subject`], also for the repositories of a removed tenant.
+    pub(crate) fn subject_named_in(&self, path: &str) -> Option<Subject> {
         let subject = match path.split('/').collect::<Vec<_>>()[..] {
             ["volumes", tenant, directory, volume] => {
                 let tenant = TenantName::new(tenant.split('.').next()?).ok()?;
@@ -202,8 +209,6 @@ impl ClusterState {
             }
             _ => Subject::Cluster,
         };
-
-        let has_tenant = subject.app().is_none_or(|app| self.has_tenant(&app.tenant));
-        (has_tenant && self.repository_path(&subject) == path).then_some(subject)
+        Some(subject)
     }
 }

@@ -21,10 +21,10 @@ use std::collections::BTreeSet;
 pub const ROOT: &str = "databases";
 /// Followed by a database's id or, since level 9, by the path of an earlier archive in the built-in store.
 pub const PREFIX: &str = "backup/database/";
+/// Followed by an archive's path. The record's time is when the archive was found without an owner.
+pub const ORPHANS: &str = "backup/orphaned-archive/";
 /// A gap counts as a problem for this long, so that its alert is delivered even if a base backup follows at once.
 const GAP_REPORTED_MS: u64 = 3_600_000;
-/// A base backup may be a day older than the end of its archive, or of the next archive's start.
-const EXPIRY_DELAY_MS: u64 = 86_400_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -75,12 +75,6 @@ impl Archive {
         let key = Self::key(database);
         let version = state.setting_version(&key);
         DATABASE_ARCHIVE.set(key, self).if_version(version)
-    }
-
-    /// The time by which the built-in store has deleted it, if nothing writes to it any more.
-    pub fn kept_until_ms(&self) -> u64 {
-        let end_ms = self.latest_ms.or(self.earliest_ms).unwrap_or(0);
-        end_ms.saturating_add(built_in::RETENTION_MS + EXPIRY_DELAY_MS)
     }
 
     /// Whether the WAL that is being archived has no base backup to start from.
@@ -141,11 +135,17 @@ impl ClusterState {
         self.outlives_its_use(&archive).then(|| DATABASE_ARCHIVE.set(key, &archive))
     }
 
+    /// The time by which the built-in store has deleted an archive that nothing writes to any more.
+    pub fn archive_kept_until_ms(&self, archive: &Archive) -> u64 {
+        let end_ms = archive.latest_ms.or(archive.earliest_ms).unwrap_or(0);
+        end_ms.saturating_add(self.built_in_lifetime_ms())
+    }
+
     /// Whether the record of an archive that no database writes to must stay.
     pub fn outlives_its_use(&self, archive: &Archive) -> bool {
         self.feature_level >= LEVEL_9
             && built_in::holder_in(&archive.path).is_some()
-            && self.now.unix_ms < archive.kept_until_ms()
+            && self.now.unix_ms < self.archive_kept_until_ms(archive)
     }
 
     /// The changes after base backups were deleted from an archive that no database writes to. `earliest_ms` is the
@@ -183,17 +183,21 @@ impl ClusterState {
 
     /// It has the tenant's creation time, so that a later tenant of the same name cannot reach the archives.
     pub fn tenant_archives(&self, tenant: &TenantName) -> String {
-        let created = self.tenant_created_at(tenant).map(|at| format!(".{}", at.unix_ms));
+        let created = self.tenant_data_since(tenant).map(|at| format!(".{}", at.unix_ms));
         format!("{ROOT}/{tenant}{}", created.unwrap_or_default())
     }
 
     /// The name of the database that wrote the archive at `path`; `None` also for those of a removed tenant.
     pub fn archive_owner(&self, path: &str) -> Option<AppKey> {
-        let [ROOT, tenant, name, _] = path.split('/').collect::<Vec<_>>()[..] else { return None };
-        let tenant = TenantName::new(tenant.split('.').next()?).ok()?;
-        let key = AppKey { tenant, app: AppName::new(name).ok()? };
-
+        let key = database_named_in(path)?;
         let is_own = path.rsplit_once('/')?.0 == self.archive_directory(&key);
         (is_own && self.has_tenant(&key.tenant)).then_some(key)
     }
+}
+
+/// Like [`ClusterState::archive_owner`], also for the archives of a removed tenant.
+pub(crate) fn database_named_in(path: &str) -> Option<AppKey> {
+    let [ROOT, tenant, name, _] = path.split('/').collect::<Vec<_>>()[..] else { return None };
+    let tenant = TenantName::new(tenant.split('.').next()?).ok()?;
+    Some(AppKey { tenant, app: AppName::new(name).ok()? })
 }

@@ -80,7 +80,10 @@ impl ClusterState {
 
     fn check_volume_change(&self, change: &VolumeChange) -> Result<(), Rejection> {
         match change {
-            VolumeChange::PurgeDeleted(_) | VolumeChange::Move(_) => Ok(()),
+            VolumeChange::PurgeDeleted(_)
+            | VolumeChange::Move(_)
+            | VolumeChange::MoveDeleted { .. }
+            | VolumeChange::Evict(_) => Ok(()),
             VolumeChange::PurgeApp(app) => self.check_app_removable(app),
             VolumeChange::Purge(selection)
             | VolumeChange::Reset(selection)

@@ -11,6 +11,7 @@ use crate::finding::{Finding, Means, code};
 use crate::ids::{NodeId, TenantName};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A refusal names this many findings, so that it stays readable and fits into the record of an operation.
 const NAMED_MAX: usize = 3;
@@ -19,6 +20,7 @@ pub enum Removal<'a> {
     /// `node rm`: nothing moves.
     Node(NodeId),
     Leave(Leave),
+    /// `tenant rm --purge`.
     Tenant(&'a TenantName),
 }
 
@@ -29,6 +31,8 @@ pub struct Leave {
     pub staying_volumes: BTreeMap<VolumeKey, String>,
     /// The reason that no other node takes its part of the built-in store; `None` if one does.
     pub backups_obstacle: Option<String>,
+    /// Whether another node is still to take the volumes in its trash.
+    pub moves_trash: bool,
 }
 
 impl ClusterState {
@@ -37,7 +41,7 @@ impl ClusterState {
         let mut copies = self.inventory(now);
         copies.retain(|copy| match removal {
             Removal::Node(node) | Removal::Leave(Leave { node, .. }) => copy.place == Place::Node(*node),
-            Removal::Tenant(tenant) => copy.data.app().tenant == **tenant,
+            Removal::Tenant(tenant) => copy.data.app().tenant == **tenant && !copy.is_of_removed_tenant,
         });
 
         let mut findings = Vec::new();
@@ -57,6 +61,20 @@ impl ClusterState {
         // The loss of live data comes first, because a refusal may not name every finding.
         findings.sort_by_key(|finding| finding.code != code::STRANDED_VOLUME);
         findings
+    }
+
+    /// The volumes in a node's trash whose loss would need consent. A leave copies them to another node.
+    pub fn trash_to_move(&self, node: NodeId, now: Timestamp) -> Vec<Arc<DeletedVolume>> {
+        let mut entries = Vec::new();
+        for copy in self.inventory(now).iter().filter(|copy| copy.place == Place::Node(node)) {
+            if let Kind::Trash(deleted) = &copy.kind
+                && deleted.layer.is_none()
+                && !self.is_superseded(copy, deleted)
+            {
+                entries.push(deleted.clone());
+            }
+        }
+        entries
     }
 
     fn loss_of_volume(
@@ -139,8 +157,8 @@ impl ClusterState {
             return Some(Finding::warning(name, text).with_code(code::LOST_TRASH));
         }
 
-        let is_superseded = !copy.is_guaranteed && self.has_successor(deleted);
-        if is_superseded && !copy.is_last {
+        let moves = matches!(removal, Removal::Leave(leave) if leave.moves_trash) && deleted.layer.is_none();
+        if moves || self.is_superseded(copy, deleted) {
             return None;
         }
         let is_live_lost = self.volumes.get(key).is_some_and(|live| self.is_volume_lost(live));
@@ -155,6 +173,16 @@ impl ClusterState {
         let program = program(&key.app);
         let id = deleted.id;
         let mut finding = Finding::warning(&name, text);
+        let code = if is_irreplaceable { code::LOST_LAST_COPY } else { code::LOST_TRASH };
+        finding = finding.needing_consent(format!("lose {name} from the trash")).with_code(code);
+        if copy.is_of_removed_tenant {
+            let purge = format!("nodectl tenant rm {} --purge", key.app.tenant);
+            return Some(match self.has_tenant(&key.app.tenant) {
+                true => finding,
+                false => finding.with_remedy("delete the data of its removed tenant", Means::Command(purge)),
+            });
+        }
+
         if copy.is_available && deleted.layer.is_some() {
             let export = format!("{program} volume export {key} files.tar --id {id}");
             finding = finding.with_remedy("save it", Means::Command(export));
@@ -164,9 +192,11 @@ impl ClusterState {
             finding = finding.with_remedy("bring it back", Means::Command(undelete));
         }
         let purge = format!("{program} volume rm {key} --purge --id {id}");
-        let code = if is_irreplaceable { code::LOST_LAST_COPY } else { code::LOST_TRASH };
-        let finding = finding.with_remedy("delete it", Means::Command(purge));
-        Some(finding.needing_consent(format!("lose {name} from the trash")).with_code(code))
+        Some(finding.with_remedy("delete it", Means::Command(purge)))
+    }
+
+    fn is_superseded(&self, copy: &DataCopy, deleted: &DeletedVolume) -> bool {
+        !copy.is_guaranteed && !copy.is_last && self.has_successor(deleted)
     }
 
     /// Whether its data lived on elsewhere: it is the original of a move, or a former member of a database.
@@ -194,8 +224,7 @@ impl ClusterState {
             Removal::Node(_) | Removal::Tenant(_) => String::new(),
         };
 
-        // The restic command can still read a bucket or a directory.
-        copies.retain(|copy| copy.place != Place::Store && copy.expires_at.is_none_or(|expiry| now < expiry));
+        copies.retain(|copy| copy.expires_at.is_none_or(|expiry| now < expiry));
         let newest = *copies.last()?;
         let data = &newest.data;
         let node = self.name_of(newest.place);
@@ -203,10 +232,11 @@ impl ClusterState {
 
         let live: Vec<_> = self.volumes_of(data.app()).filter(|it| self.data_of(&it.key) == *data).collect();
         let is_lost = !live.is_empty() && live.iter().all(|record| self.is_volume_lost(record));
-        let is_last = is_lost && copies.iter().any(|copy| copy.is_last && !is_point(copy));
+        let is_last = is_lost
+            && copies.iter().any(|copy| copy.is_last && !copy.is_of_removed_tenant && !is_point(copy));
         let finding = match removal {
             Removal::Tenant(_) => {
-                let text = format!("no command could restore the backups of {data} any more ({content})");
+                let text = format!("the backups of {data} are deleted ({content})");
                 Finding::warning(data.qualified(), text).with_code(code::LOST_BACKUP)
             }
             _ if is_last => {

@@ -13,6 +13,7 @@ use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::backup::restore_point::DatabasePoint;
 use crate::backup::{Backup, Subject, built_in};
 use crate::cluster::node::NodeStatus;
+use crate::database::archive::database_named_in;
 use crate::ids::{AppKey, NodeId};
 use crate::time::Timestamp;
 use std::collections::BTreeMap;
@@ -34,6 +35,8 @@ pub struct DataCopy {
     pub is_last: bool,
     /// It stays until it expires even if its disk, or the built-in store, is full.
     pub is_guaranteed: bool,
+    /// Its tenant was removed, so it has only its name in common with the data of a later one.
+    pub is_of_removed_tenant: bool,
 }
 
 /// The subject of a copy.
@@ -102,6 +105,9 @@ impl fmt::Display for Data {
 impl DataCopy {
     /// Whether the loss of `other` would cost no write that this copy lacks.
     fn replaces(&self, other: &DataCopy) -> bool {
+        if self.is_of_removed_tenant || other.is_of_removed_tenant {
+            return false;
+        }
         let is_sound = match &self.kind {
             Kind::Volume(_) => return self.is_available,
             Kind::Standby | Kind::Archive { .. } => true,
@@ -159,6 +165,7 @@ impl ClusterState {
             is_available,
             is_last: false,
             is_guaranteed: true,
+            is_of_removed_tenant: false,
         }
     }
 
@@ -200,16 +207,17 @@ impl ClusterState {
     }
 
     fn list_trash(&self, now: Timestamp, copies: &mut Vec<DataCopy>) {
-        for deleted in self.deleted_volumes(now).filter(|deleted| !deleted.was_missing) {
+        for deleted in self.retained_trash(now).filter(|deleted| !deleted.was_missing) {
             let record = &deleted.record;
-            let data = match deleted.layer {
-                Some(_) => Data::Volume(record.key.clone()),
-                None => self.data_of(&record.key),
+            let data = match deleted.layer.is_some() || deleted.removed_tenant.is_some() {
+                true => Data::Volume(record.key.clone()),
+                false => self.data_of(&record.key),
             };
             let at = deleted.written_until.unwrap_or(deleted.deleted_at);
             copies.push(DataCopy {
                 expires_at: (!deleted.is_protected).then(|| deleted.expires_at()),
-                is_guaranteed: deleted.is_protected || deleted.is_replaced,
+                is_guaranteed: deleted.is_guaranteed(),
+                is_of_removed_tenant: deleted.removed_tenant.is_some(),
                 ..self.new_copy(data, Kind::Trash(deleted.clone()), Place::Node(record.node), at)
             });
         }
@@ -217,8 +225,9 @@ impl ClusterState {
 
     fn list_backups(&self, copies: &mut Vec<DataCopy>) {
         let Some(store) = self.backup_store() else { return };
-        for path in self.repository_paths() {
-            let Some(Subject::Volume(key)) = self.repository_subject(path) else { continue };
+        for path in self.repository_paths().filter(|path| !self.is_of_purged_tenant(path)) {
+            let Some(Subject::Volume(key)) = self.subject_named_in(path) else { continue };
+            let is_of_removed_tenant = self.repository_subject(path).is_none();
             let repository = self.repository_at(&store, path);
             let mut backups = self.catalogue(&repository);
             backups.retain(|backup| backup.is_good() && !backup.is_blank);
@@ -231,13 +240,16 @@ impl ClusterState {
                 let Some(place) = self.place_in_store(&backup.store) else { continue };
                 let is_newest = index + 1 == count;
                 // The built-in store lets the newest backup of a removed volume expire too.
-                let is_lasting = is_newest && (place == Place::Store || self.volumes.contains_key(&key));
+                let is_lasting = is_newest
+                    && !is_of_removed_tenant
+                    && (place == Place::Store || self.volumes.contains_key(&key));
 
                 let at = Timestamp::from_unix_ms(backup.at_ms);
                 let expires_at = Timestamp::from_unix_ms(backup.expires_at_ms);
                 copies.push(DataCopy {
                     expires_at: (!is_lasting).then_some(expires_at),
                     is_guaranteed: is_newest || place == Place::Store,
+                    is_of_removed_tenant,
                     ..self.new_copy(Data::Volume(key.clone()), Kind::Backup(Box::new(backup)), place, at)
                 });
             }
@@ -247,12 +259,13 @@ impl ClusterState {
     /// A full store may shorten an archive, but never deletes the one that a database writes to.
     fn list_archives(&self, now: Timestamp, copies: &mut Vec<DataCopy>) {
         for (id, archive) in self.recorded_archives() {
-            let Some(owner) = self.archive_owner(&archive.path) else { continue };
+            let Some(owner) = database_named_in(&archive.path) else { continue };
+            let is_of_removed_tenant = self.archive_owner(&archive.path).is_none();
             let Some(place) = self.place_in_store(&archive.path) else { continue };
             let Some(earliest_ms) = archive.earliest_ms else { continue };
             let is_current = self.database(&owner).is_some_and(|database| database.id == id);
-            let expires_at = Timestamp::from_unix_ms(archive.kept_until_ms());
-            if !is_current && expires_at <= now {
+            let expires_at = Timestamp::from_unix_ms(self.archive_kept_until_ms(&archive));
+            if !is_current && expires_at <= now || self.is_of_purged_tenant(&archive.path) {
                 continue;
             }
 
@@ -261,6 +274,7 @@ impl ClusterState {
             copies.push(DataCopy {
                 expires_at: (!is_current).then_some(expires_at),
                 is_guaranteed: is_current || place == Place::Store,
+                is_of_removed_tenant,
                 ..self.new_copy(Data::Database(owner), kind, place, at)
             });
         }

@@ -172,7 +172,10 @@ fn of_volume_change(change: &VolumeChange) -> Vec<Subject> {
             copies.iter().flat_map(|copy| of_app(&copy.record.key.app, Aspect::Volumes)).collect()
         }
         // A restore names its subjects when its job is queued.
-        VolumeChange::Restore(_) | VolumeChange::Promote { .. } | VolumeChange::PurgeDeleted(_) => Vec::new(),
+        VolumeChange::Restore(_) | VolumeChange::Promote { .. } => Vec::new(),
+        VolumeChange::PurgeDeleted(_) | VolumeChange::MoveDeleted { .. } | VolumeChange::Evict(_) => {
+            Vec::new()
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use crate::command::{Action, Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{AppName, TenantName};
 use crate::sign_in::External;
+use crate::time::Timestamp;
 
 /// Tenants share the limit on settings with everything else.
 const TENANTS_MAX: usize = 10_000;
@@ -35,6 +36,16 @@ pub enum TenantChange {
     },
     Remove {
         tenant: TenantName,
+    },
+    /// Creates the last removed tenant of this name again, with its trash and its backups.
+    Undelete {
+        tenant: TenantName,
+        quota: Quota,
+    },
+    /// Deletes the trash and the backups of the removed tenant with this [`ClusterState::tenant_data_since`].
+    Purge {
+        tenant: TenantName,
+        created_at: Timestamp,
     },
     /// Adds the grant of an invitation to a login.
     Join {
@@ -103,6 +114,8 @@ impl ClusterState {
             TenantChange::CreateOwn { tenant, user } => self.create_own_tenant(fx, tenant, *user),
             TenantChange::SetQuota { tenant, quota } => self.set_quota(fx, tenant, *quota),
             TenantChange::Remove { tenant } => self.remove_tenant(fx, tenant),
+            TenantChange::Undelete { tenant, quota } => self.undelete_tenant(fx, tenant, *quota),
+            TenantChange::Purge { tenant, created_at } => self.purge_removed_tenant(fx, tenant, *created_at),
             TenantChange::Join { user, token, secret_hash } => {
                 self.join_tenant(fx, *user, token, secret_hash)
             }
@@ -162,6 +175,17 @@ impl ClusterState {
         quota: Quota,
         creator: Option<Account>,
     ) -> Result<Reply, Rejection> {
+        self.add_tenant(fx, name, quota, creator, None)
+    }
+
+    pub(super) fn add_tenant(
+        &mut self,
+        fx: &mut Effects<'_>,
+        name: &TenantName,
+        quota: Quota,
+        creator: Option<Account>,
+        data_since: Option<Timestamp>,
+    ) -> Result<Reply, Rejection> {
         if self.has_tenant(name) {
             return Err(Rejection::Conflict(format!("tenant {name} exists already")));
         }
@@ -174,7 +198,9 @@ impl ClusterState {
         // A settings write that raced with the removal of an earlier tenant must not be inherited.
         let mut changes = self.tenant_setting_removals(name);
         changes.push(name_reuse(name));
-        changes.push(record(name, &Tenant { quota, created_at_ms: Some(fx.command.at.unix_ms), creator }));
+        let created_at_ms = Some(fx.command.at.unix_ms);
+        let data_since_ms = data_since.map(|at| at.unix_ms);
+        changes.push(record(name, &Tenant { quota, created_at_ms, data_since_ms, creator }));
         self.change_settings(&changes)?;
         self.touch_setting_users(fx, &changes);
         fx.event(EventKind::AccessChanged, None, name.to_string(), format!("tenant {name} created"));

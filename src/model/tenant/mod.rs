@@ -12,6 +12,7 @@ pub mod network;
 mod owners;
 pub mod quota;
 mod removal;
+mod removed;
 pub mod reservation;
 pub mod rights;
 pub mod self_service;
@@ -38,6 +39,9 @@ pub struct Tenant {
     pub quota: quota::Quota,
     /// `None` for the default tenant. Older records of this name belong to a removed tenant.
     pub created_at_ms: Option<u64>,
+    /// If it was undeleted: when the tenant whose trash and backups it has was created. Since level 9.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_since_ms: Option<u64>,
     /// `None` unless a user created it through self-service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub creator: Option<self_service::Account>,
@@ -47,6 +51,7 @@ pub struct Tenant {
 #[derive(Deserialize)]
 struct Creation {
     created_at_ms: Option<u64>,
+    data_since_ms: Option<u64>,
 }
 
 static CREATION: Record<Creation> = Record::new(PREFIX);
@@ -69,8 +74,10 @@ impl ClusterState {
             Err(Some(setting)) if self.restricts_unreadable() => {
                 // The time keeps the data of an earlier tenant of this name apart.
                 let latest = (!name.is_default()).then_some(setting.updated_at.unix_ms);
-                let created_at_ms = setting.readable(&CREATION).map_or(latest, |it| it.created_at_ms);
-                Tenant { quota: quota::Quota::NOTHING, created_at_ms, creator: None }
+                let Creation { created_at_ms, data_since_ms } = setting
+                    .readable(&CREATION)
+                    .unwrap_or(Creation { created_at_ms: latest, data_since_ms: None });
+                Tenant { quota: quota::Quota::NOTHING, created_at_ms, data_since_ms, creator: None }
             }
             Err(_) => Tenant::default(),
         }
@@ -79,6 +86,12 @@ impl ClusterState {
     /// `None` for the default tenant and for one that does not exist.
     pub fn tenant_created_at(&self, name: &TenantName) -> Option<Timestamp> {
         self.tenant(name).created_at_ms.map(Timestamp::from_unix_ms)
+    }
+
+    /// The time that tells the tenant's trash and backups from those of others that have had its name.
+    pub fn tenant_data_since(&self, name: &TenantName) -> Option<Timestamp> {
+        let tenant = self.tenant(name);
+        tenant.data_since_ms.or(tenant.created_at_ms).map(Timestamp::from_unix_ms)
     }
 
     pub fn tenant_names(&self) -> BTreeSet<TenantName> {

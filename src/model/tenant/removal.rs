@@ -1,5 +1,5 @@
 //! Removes a tenant with everything that it owns, so that a later tenant of the same name inherits
-//! nothing.
+//! nothing. Its trash and its backups stay for their time: see `removed.rs`.
 
 use crate::ClusterState;
 use crate::apply::Effects;
@@ -16,11 +16,17 @@ impl ClusterState {
         name: &TenantName,
     ) -> Result<Reply, Rejection> {
         self.check_tenant_unused(name)?;
-        let (creator, changes) = (self.tenant(name).creator, self.tenant_setting_removals(name));
+        let created_at = self.tenant_data_since(name);
+        let creator = self.tenant(name).creator;
+        let changes = self.tenant_setting_removals(name);
         self.change_settings(&changes)?;
         self.retire_tenant_name(name, creator);
         self.touch_setting_users(fx, &changes);
-        self.purge_tenant_trash(fx, name);
+        if self.keeps_data_of_removed_tenants() && created_at.is_some() {
+            self.mark_tenant_trash(name, None, created_at);
+        } else {
+            self.purge_tenant_trash(fx, name, None);
+        }
         remove_where(&mut self.images, |(tenant, _), _| tenant == name);
         remove_where(&mut self.configs, |key, _| key.tenant == *name);
 

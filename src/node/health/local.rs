@@ -3,6 +3,7 @@
 use crate::network::endpoints::HostNetwork;
 use crate::serve::local_host::LocalHost;
 use crate::state::source::StateSource;
+use nodectl_model::app::volume::trash::VolumeChange;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
 use nodectl_model::cluster::endpoints::Endpoints;
@@ -110,8 +111,28 @@ impl Monitor {
                     Err(error) => tracing::debug!("could not report this node's findings: {error:#}"),
                 }
             }
+            // Below level 9, the cluster refuses this until its upgrade has finished.
+            if let Err(error) = self.report_evictions().await {
+                tracing::debug!("could not report a volume that was deleted from the trash: {error:#}");
+            }
             self.network.wait_for_change(CHECK_INTERVAL).await;
         }
+    }
+
+    async fn report_evictions(&self) -> anyhow::Result<()> {
+        let volumes = self.containers.volumes();
+        let evicted = volumes.evicted().clone();
+        for record in evicted {
+            match &self.state_source {
+                StateSource::Worker(link) => link.report_eviction(&record).await?,
+                StateSource::Server(store) => {
+                    let change = Maintenance::ChangeVolumes(VolumeChange::Evict(record.clone()));
+                    store.propose("node", Action::Maintain(change)).await?;
+                }
+            }
+            volumes.evicted().retain(|other| *other != record);
+        }
+        Ok(())
     }
 
     /// Updates the finding and the endpoints, and returns whether the endpoints have changed.

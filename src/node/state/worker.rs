@@ -224,6 +224,14 @@ impl Link {
         reply.await?.volumes.into_iter().map(|record| Ok(VolumeRecord::try_from(record)?)).collect()
     }
 
+    pub(crate) async fn report_eviction(&self, record: &VolumeRecord) -> anyhow::Result<()> {
+        self.call_any_server(|mut client| async move {
+            client.report_eviction(v1::VolumeRecord::from(record)).await
+        })
+        .await?;
+        Ok(())
+    }
+
     /// Spawns a worker's background tasks.
     pub fn spawn(self: &Arc<Self>, tasks: &mut Tasks) {
         let link = self.clone();

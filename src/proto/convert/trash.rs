@@ -17,6 +17,7 @@ impl From<&DeletedVolume> for v1::DeletedVolume {
             layer: deleted.layer.as_ref().map(Into::into),
             is_protected: deleted.is_protected,
             is_orphaned: deleted.is_orphaned,
+            removed_tenant_ms: deleted.removed_tenant.map(ms),
         }
     }
 }
@@ -35,6 +36,7 @@ impl TryFrom<v1::DeletedVolume> for DeletedVolume {
             layer: deleted.layer.map(Into::into),
             is_protected: deleted.is_protected,
             is_orphaned: deleted.is_orphaned,
+            removed_tenant: deleted.removed_tenant_ms.map(timestamp),
         })
     }
 }
@@ -74,6 +76,10 @@ impl From<&VolumeChange> for v1::VolumeChange {
             VolumeChange::Undelete { selection, replace: false } => Wire::Undelete(selection.into()),
             VolumeChange::Undelete { selection, replace: true } => Wire::UndeleteReplacing(selection.into()),
             VolumeChange::Reset(selection) => Wire::Reset(selection.into()),
+            VolumeChange::MoveDeleted { copy, id } => {
+                Wire::MoveDeleted(v1::MoveDeletedVolume { copy: Some(copy.into()), id: *id })
+            }
+            VolumeChange::Evict(record) => Wire::Evict(record.into()),
             VolumeChange::Move(copies) => {
                 Wire::MoveVolumes(v1::MoveVolumes { copies: copies.iter().map(Into::into).collect() })
             }
@@ -104,6 +110,10 @@ impl TryFrom<v1::VolumeChange> for VolumeChange {
                 Self::Undelete { selection: selection.try_into()?, replace: true }
             }
             Wire::Reset(selection) => Self::Reset(selection.try_into()?),
+            Wire::MoveDeleted(moved) => {
+                Self::MoveDeleted { copy: required(moved.copy, "move_deleted.copy")?, id: moved.id }
+            }
+            Wire::Evict(record) => Self::Evict(record.try_into()?),
             Wire::MoveVolumes(moved) => Self::Move(list(moved.copies, "move_volumes.copies")?),
             Wire::Promote(promote) => Self::Promote {
                 records: list(promote.records, "promote.records")?,

@@ -112,6 +112,7 @@ pub struct Volumes {
     /// Has one weak reference for each copy that is arriving.
     receivers: Arc<()>,
     may_empty_trash: Arc<std::sync::atomic::AtomicBool>,
+    evicted: Arc<std::sync::Mutex<Vec<VolumeRecord>>>,
     pub node: NodeId,
 }
 
@@ -122,6 +123,7 @@ impl Volumes {
             ledger_lock: Arc::default(),
             receivers: Arc::default(),
             may_empty_trash: Arc::new(true.into()),
+            evicted: Arc::default(),
             node,
         }
     }

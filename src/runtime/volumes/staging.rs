@@ -253,7 +253,7 @@ impl Volumes {
         folders(&area)?.iter().filter(is_older).try_for_each(|name| remove_all(&area.join(name)))
     }
 
-    /// Opens the volume's content, installed or not; `None` if it was never mounted.
+    /// Opens the volume's content, installed, staged or in the trash; `None` if it was never mounted.
     pub fn open_content(&self, record: &VolumeRecord) -> io::Result<Option<File>> {
         let open = |path: PathBuf| match File::open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -264,6 +264,7 @@ impl Volumes {
             None if self.claim(&record.key)?.is_some_and(|claim| claim.is_of(record)) => {
                 open(self.folder(&record.key).join(CONTENT))
             }
+            None => self.find_in_trash(record)?.map_or(Ok(None), |entry| open(entry.dir.join(CONTENT))),
             staged => Ok(staged),
         }
     }

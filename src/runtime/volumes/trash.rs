@@ -14,6 +14,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::{MutexGuard, PoisonError};
 
 const TRASH: &str = ".trash";
 const GONE: &str = "gone";
@@ -207,6 +208,11 @@ impl Volumes {
     /// Disk I/O fails.
     pub fn purge(&self, entry: &TrashEntry) -> io::Result<()> {
         self.delete_held(&entry.dir.file_name().unwrap_or_default().to_string_lossy())
+    }
+
+    /// The volumes that were deleted from the trash to free space, and that the cluster has yet to be told of.
+    pub fn evicted(&self) -> MutexGuard<'_, Vec<VolumeRecord>> {
+        self.evicted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn find_in_trash(&self, record: &VolumeRecord) -> io::Result<Option<TrashEntry>> {

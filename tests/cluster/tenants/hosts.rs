@@ -73,7 +73,7 @@ fn each_tenant_has_its_own_hosts_logs_data_and_metrics() {
         ok("red", &["app", "rm", "shop", "--volumes"]);
         assert!(old_log().contains("started in red"));
         wait_for("the volume to be deleted", SOON, || {
-            let output = node.run(&["tenant", "rm", "red", "--yes"]);
+            let output = node.run(&["tenant", "rm", "red"]);
             if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
         });
         node.ok(&["tenant", "add", "red"]);

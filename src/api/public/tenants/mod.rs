@@ -3,17 +3,16 @@
 mod departures;
 mod last_owner;
 pub(crate) mod quota;
+mod removal;
 pub(crate) mod self_service;
 mod tokens;
 mod users;
 
 use crate::auth;
-use crate::public::dry_runs::forecast;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
-use nodectl_model::inventory::{self, Removal};
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Grant, Rights};
 use nodectl_proto::v1;
@@ -26,9 +25,15 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::CreateTenantRequest>,
     ) -> Result<Response<v1::CreateTenantReply>, Status> {
-        let v1::CreateTenantRequest { name, quota } = request.into_inner();
+        let v1::CreateTenantRequest { name, quota, undelete } = request.into_inner();
+        let tenant = parse_name(&name)?;
         let quota = quota.unwrap_or_default().into();
-        self.change_tenant(TenantChange::Create { tenant: parse_name(&name)?, quota }).await?;
+        let change = if undelete {
+            TenantChange::Undelete { tenant, quota }
+        } else {
+            TenantChange::Create { tenant, quota }
+        };
+        self.change_tenant(change).await?;
         Ok(Response::new(v1::CreateTenantReply {}))
     }
 
@@ -45,8 +50,8 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::RemoveTenantRequest>,
     ) -> Result<Response<v1::RemoveTenantReply>, Status> {
-        let v1::RemoveTenantRequest { name, accepted_findings } = request.into_inner();
-        Ok(Response::new(self.remove_with_consent(parse_name(&name)?, &accepted_findings).await?))
+        let v1::RemoveTenantRequest { name, purge } = request.into_inner();
+        Ok(Response::new(self.remove_tenant_and_data(parse_name(&name)?, purge).await?))
     }
 
     async fn set_quota(
@@ -104,23 +109,6 @@ impl v1::tenants_server::Tenants for Api {
 }
 
 impl Api {
-    async fn remove_with_consent(
-        &self,
-        tenant: TenantName,
-        accepted: &[String],
-    ) -> Result<v1::RemoveTenantReply, Fault> {
-        let state = self.view(false).await?.state;
-        state.check_tenant_unused(&tenant)?;
-        let findings = state.losses(&Removal::Tenant(&tenant), state.now);
-        if let Some(refusal) = inventory::refusal(&findings, accepted, "--yes") {
-            return Err(Fault::Conflict(refusal));
-        }
-        forecast::add_findings(&findings);
-
-        self.change_tenant(TenantChange::Remove { tenant }).await?;
-        Ok(v1::RemoveTenantReply { findings: findings.iter().map(v1::Finding::from).collect() })
-    }
-
     async fn change_tenant(&self, change: TenantChange) -> Result<(), Fault> {
         self.store.propose(&self.by(), Action::ChangeTenant(change)).await?;
         Ok(())

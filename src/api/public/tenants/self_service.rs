@@ -54,8 +54,8 @@ impl v1::self_service_server::SelfService for Api {
         &self,
         request: Request<v1::RemoveOwnTenantRequest>,
     ) -> Result<Response<v1::RemoveTenantReply>, Status> {
-        let v1::RemoveOwnTenantRequest { tenant, accepted_findings } = request.into_inner();
-        Ok(Response::new(self.remove_own_tenant(&tenant, &accepted_findings).await?))
+        let v1::RemoveOwnTenantRequest { tenant, purge } = request.into_inner();
+        Ok(Response::new(self.remove_own_tenant(&tenant, purge).await?))
     }
 
     async fn list_destinations(
@@ -111,11 +111,7 @@ impl Api {
         Ok(policy)
     }
 
-    async fn remove_own_tenant(
-        &self,
-        name: &str,
-        accepted: &[String],
-    ) -> Result<v1::RemoveTenantReply, Fault> {
+    async fn remove_own_tenant(&self, name: &str, purge: bool) -> Result<v1::RemoveTenantReply, Fault> {
         let tenant = crate::tenant(name)?;
         // An empty name selects the current tenant, which must not be removed by accident.
         parse_name(name)?;
@@ -125,7 +121,7 @@ impl Api {
             )));
         }
 
-        self.remove_with_consent(tenant, accepted).await
+        self.remove_tenant_and_data(tenant, purge).await
     }
 }
 

@@ -7,9 +7,10 @@ use crate::client::{Client, request};
 use crate::commands::nodes::{enrol, token};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
-use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, units};
 use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_model::finding::Finding;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, self_service_client::SelfServiceClient, tenants_client::TenantsClient};
 use std::process::ExitCode;
@@ -18,10 +19,12 @@ use std::process::ExitCode;
 pub enum TenantVerb {
     /// Create a tenant; with self-service, users can create their own
     #[command(after_help = "Example:\n  nodectl tenant add billing --cpu 4 --memory 8GB --instances 20")]
-    Add(TenantQuotaArguments),
+    Add(TenantAddArguments),
     /// List tenants, with their usage and quotas
     Ls(OutputOnly),
     /// Remove a tenant that has no apps or volumes, with its images, config, secrets, tokens and users
+    ///
+    /// Its trash and its backups stay until they expire, and `tenant add NAME --undelete` brings them back.
     Rm(TenantArguments),
     /// Show or change a tenant's quota
     #[command(after_help = "Example:\n  nodectl tenant quota billing --memory 16GB --instances none")]
@@ -44,12 +47,25 @@ pub enum TenantVerb {
 pub struct TenantArguments {
     /// Tenant name
     name: String,
-    /// Do not ask, and consent to lose its trash and its backups in the built-in store
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Consent to only this loss of data: CODE:SUBJECT, or CODE for all subjects (repeatable)
-    #[arg(long, value_name = "FINDING")]
-    accept: Vec<String>,
+    /// Delete its trash and its backups too, also if the tenant has been removed already
+    #[arg(long)]
+    purge: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct TenantAddArguments {
+    /// Tenant name
+    name: String,
+    /// Give it the trash and the backups of the last removed tenant of this name
+    #[arg(long)]
+    undelete: bool,
+    #[command(flatten)]
+    limits: LimitArguments,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -109,18 +125,18 @@ pub async fn run(verb: TenantVerb, client: Client) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn create(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<()> {
+async fn create(args: TenantAddArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let (name, channel) = (args.name.clone(), client.channel().await?);
     // A member who asks for a quota of their own choice gets the refusal of the administrators' method.
-    let is_own = args.limits.is_empty() && is_member(client).await?;
+    let is_own = args.limits.is_empty() && !args.undelete && is_member(client).await?;
 
     let quota = args.limits.applied_to(v1::Quota::default());
     if is_own {
         let message = v1::CreateOwnTenantRequest { name };
         SelfServiceClient::new(channel).create_tenant(request(message)).await.map_err(from_status)?;
     } else {
-        let message = v1::CreateTenantRequest { name, quota: Some(quota) };
+        let message = v1::CreateTenantRequest { name, quota: Some(quota), undelete: args.undelete };
         TenantsClient::new(channel).create(request(message)).await.map_err(from_status)?;
     }
 
@@ -135,6 +151,10 @@ async fn create(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<(
     }
 
     out.line(format!("created tenant {}", args.name))?;
+    if args.undelete {
+        out.next(format!("nodectl --tenant {} volume ls --deleted", args.name));
+        out.next(format!("nodectl --tenant {} backups ls", args.name));
+    }
     out.next(format!("nodectl tenant invite {} --role owner", args.name));
     Ok(())
 }
@@ -154,14 +174,12 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
 async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let is_asked = !args.yes && confirm::is_interactive(&out);
-    let accepted_findings =
-        if args.yes || is_asked { nodectl_proto::consent::of_all_losses() } else { args.accept };
     let question = format!("remove tenant {}?", args.name);
 
     let channel = client.channel().await?;
     let mut consent = confirm::Consent::default();
     let reply = if is_member(client).await? {
-        let message = v1::RemoveOwnTenantRequest { tenant: args.name.clone(), accepted_findings };
+        let message = v1::RemoveOwnTenantRequest { tenant: args.name.clone(), purge: args.purge };
         if is_asked {
             consent = confirm::plan(
                 client,
@@ -174,7 +192,7 @@ async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
         }
         SelfServiceClient::new(channel).remove_tenant(consent.attach(request(message))).await
     } else {
-        let message = v1::RemoveTenantRequest { name: args.name.clone(), accepted_findings };
+        let message = v1::RemoveTenantRequest { name: args.name.clone(), purge: args.purge };
         if is_asked {
             consent = confirm::plan(client, rpc::tenants::REMOVE, &message, &question, confirm::no_warnings)
                 .await?;
@@ -184,7 +202,7 @@ async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
 
     let findings = reply.map_err(from_status)?.into_inner().findings;
     if !is_asked {
-        confirm::warn(&findings.into_iter().map(|finding| finding.text).collect::<Vec<_>>());
+        findings.iter().for_each(|finding| out.note(plain(&Finding::from(finding).to_note())));
     }
     if out.is_json() {
         return out.json(&views::RemovedTenant { name: args.name });

@@ -152,17 +152,17 @@ fn removed_volume_needs_consent_until_it_expires_from_the_trash() {
     cluster.work();
     let home = cluster.home("data");
     cluster.remove_app_with_volumes();
-    assert_eq!(ids(&cluster.leave_losses(home)), ["lost-trash:shop/data.1"]);
+    assert_eq!(ids(&cluster.removal_losses(home)), ["lost-trash:shop/data.1"]);
+    assert!(cluster.leave_losses(home).is_empty(), "another node takes it");
 
     let state = &cluster.world.state;
-    let tenant = TenantName::default_tenant();
-    assert_eq!(ids(&state.losses(&Removal::Tenant(&tenant), state.now)), ["lost-trash:shop/data.1"]);
-    assert!(state.losses(&Removal::Tenant(&tenant), state.now.saturating_add(7 * DAY)).is_empty());
+    assert_eq!(state.trash_to_move(home, state.now).len(), 1);
+    assert!(state.losses(&Removal::Node(home), state.now.saturating_add(7 * DAY)).is_empty());
     assert!(state.losses(&Removal::Tenant(&TenantName::new("billing").unwrap()), state.now).is_empty());
 }
 
 #[test]
-fn tenant_needs_consent_to_strand_its_backups_in_the_built_in_store() {
+fn purge_of_a_tenant_names_its_trash_and_its_backups() {
     let mut cluster = Cluster::with_built_in_store();
     cluster.remove_app_with_volumes();
 

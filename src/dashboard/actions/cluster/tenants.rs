@@ -34,7 +34,11 @@ async fn create(form: &mut Form) -> Declared {
     let message = format!("Created tenant {name}.");
     if context.identity().is_administrator {
         let quota = Some(quota_fields(form, v1::Quota::default())?);
-        return Ok(announce(rpc::tenants::CREATE, v1::CreateTenantRequest { name, quota }, message));
+        return Ok(announce(
+            rpc::tenants::CREATE,
+            v1::CreateTenantRequest { name, quota, undelete: false },
+            message,
+        ));
     }
 
     let limits = Quota::from(policy(&context).await?.quota.unwrap_or_default());
@@ -62,6 +66,7 @@ fn remove(form: &mut Form) -> Declared {
     let identity = context.identity();
     let name = form.subject("Remove tenant", "name", "tenant rm");
     form.confirm_by_typing(&name);
+    let purge = form.switch("--purge", "Delete its trash and its backups too");
 
     let message = format!("Removed tenant {name}.");
     let other = identity.grants.iter().map(|grant| grant.tenant.as_str()).find(|tenant| *tenant != name);
@@ -69,16 +74,12 @@ fn remove(form: &mut Form) -> Declared {
         true => Outcome::Moved(message, scope::url(other.unwrap_or("default"), "tenants")),
         false => Outcome::Done(message),
     };
-
-    // The dialog has shown the losses, and the user has typed the name.
-    let accepted_findings = nodectl_proto::consent::of_all_losses();
     if identity.is_administrator {
-        return Ok(call(rpc::tenants::REMOVE, v1::RemoveTenantRequest { name, accepted_findings }, |_| {
-            outcome
-        }));
+        return Ok(call(rpc::tenants::REMOVE, v1::RemoveTenantRequest { name, purge }, |_| outcome));
     }
-    let request = v1::RemoveOwnTenantRequest { tenant: name, accepted_findings };
-    Ok(call(rpc::self_service::REMOVE_TENANT, request, |_| outcome))
+    Ok(call(rpc::self_service::REMOVE_TENANT, v1::RemoveOwnTenantRequest { tenant: name, purge }, |_| {
+        outcome
+    }))
 }
 
 async fn set_self_service(form: &mut Form) -> Declared {

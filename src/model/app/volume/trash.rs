@@ -42,6 +42,8 @@ pub struct DeletedVolume {
     pub layer: Option<super::layer_files::KeptLayer>,
     /// It is the layer of an app that was removed. A later app of that name must not get its files.
     pub is_orphaned: bool,
+    /// Set if its tenant was removed: the time at which that was created. Only its node and the inventory then see it.
+    pub removed_tenant: Option<Timestamp>,
 }
 
 impl DeletedVolume {
@@ -56,7 +58,13 @@ impl DeletedVolume {
             written_until: None,
             layer: None,
             is_orphaned: false,
+            removed_tenant: None,
         }
+    }
+
+    /// Whether it stays until it expires even if its disk is short of space.
+    pub fn is_guaranteed(&self) -> bool {
+        self.is_protected || self.is_replaced
     }
 
     /// The same entry, safe from disk pressure, but not [`Self::is_rejected`].
@@ -89,7 +97,7 @@ impl DeletedVolume {
     /// The form in which it is sent to its node; [`unmark`] is the inverse.
     pub(crate) fn marked_record(&self) -> VolumeRecord {
         let mut record = self.record.clone();
-        record.key.name.push_str(match (self.is_protected, self.is_replaced) {
+        record.key.name.push_str(match (self.is_protected, self.is_guaranteed()) {
             _ if self.is_orphaned => ORPHANED_SUFFIX,
             (true, _) => PROTECTED_SUFFIX,
             (false, true) => REPLACED_SUFFIX,
@@ -173,6 +181,10 @@ pub enum VolumeChange {
     Restore(Vec<VolumeRecord>),
     /// Points volumes at their copies on another node: all of them, or none. The originals go to the trash.
     Move(Vec<StagedCopy>),
+    /// Points the entry of the trash with this id at its copy, whose record differs only in the node.
+    MoveDeleted { copy: VolumeRecord, id: u64 },
+    /// Records that a node which was short of space has deleted this volume from its trash.
+    Evict(VolumeRecord),
     /// Like `Restore`, for the copies of a standby. Refused unless `outage` is still their `ClusterState::loss_of`.
     Promote { records: Vec<VolumeRecord>, outage: Timestamp },
 }

@@ -36,7 +36,7 @@ impl ClusterState {
     /// Whether the app has volumes, deleted ones or backups.
     pub(super) fn has_stored_data(&self, app: &AppKey) -> bool {
         self.volumes_of(app).next().is_some()
-            || self.trash.keys().any(|(key, _)| key.app == *app)
+            || self.trash_of(app).next().is_some()
             || !self.repositories_of(app).is_empty()
     }
 

@@ -129,9 +129,9 @@ impl ClusterState {
             let record = renamed(&record);
             self.volumes.insert(record.key.clone(), Arc::new(record));
         }
-        for (_, deleted) in take(&mut self.trash, |(key, _)| key.app == *old) {
-            let deleted =
-                DeletedVolume { record: renamed(&deleted.record), ..DeletedVolume::clone(&deleted) };
+        for deleted in self.trash_of(old).cloned().collect::<Vec<_>>() {
+            self.trash.remove(&deleted.key());
+            let deleted = DeletedVolume { record: renamed(&deleted.record), ..deleted };
             self.trash.insert(deleted.key(), Arc::new(deleted));
         }
     }

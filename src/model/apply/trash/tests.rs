@@ -5,7 +5,7 @@ use crate::app::volume::VolumeKey;
 use crate::app::volume::trash::{RETENTION, StagedCopy};
 use crate::cluster::Maintenance;
 use crate::command::{Action, Command, NodeFacts};
-use crate::ids::{AppName, NodeId, ProcessName};
+use crate::ids::{AppName, NodeId, ProcessName, TenantName};
 use crate::project::assignments;
 use crate::project::shared::Shared;
 
@@ -383,4 +383,22 @@ fn original_of_a_moved_volume_never_expires_if_the_new_node_stays_down() {
         let next_year = cluster.state.now.saturating_add(RETENTION * 52);
         assert_eq!(cluster.state.deleted_volumes(next_year).count(), kept);
     }
+}
+
+#[test]
+fn entry_keeps_its_expiry_on_another_node_and_is_unlisted_once_that_evicts_it() {
+    let mut cluster = Cluster::with_two_nodes(9);
+    let original = cluster.create();
+    cluster.remove();
+    let before = cluster.state.trash.values().next().unwrap().clone();
+    cluster.state.now = cluster.state.now.saturating_add(Duration::from_hours(24));
+
+    let copy = VolumeRecord { node: NodeId(2), ..original.clone() };
+    cluster.change(VolumeChange::MoveDeleted { copy: copy.clone(), id: before.id }).unwrap();
+    cluster.change(VolumeChange::Evict(original)).unwrap();
+    let listed: Vec<_> = cluster.state.trash.values().map(|it| (it.record.node, it.expires_at())).collect();
+    assert_eq!(listed, [(NodeId(2), before.expires_at())]);
+
+    cluster.change(VolumeChange::Evict(copy)).unwrap();
+    assert!(cluster.state.trash.is_empty());
 }

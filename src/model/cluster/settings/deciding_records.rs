@@ -108,7 +108,7 @@ impl ClusterState {
 /// The app whose live volumes the change may delete or replace.
 fn app_losing_data(change: &VolumeChange) -> Option<&AppKey> {
     match change {
-        VolumeChange::PurgeDeleted(_) => None,
+        VolumeChange::PurgeDeleted(_) | VolumeChange::MoveDeleted { .. } | VolumeChange::Evict(_) => None,
         VolumeChange::PurgeApp(app) => Some(app),
         VolumeChange::Purge(selection)
         | VolumeChange::Reset(selection)

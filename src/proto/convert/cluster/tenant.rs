@@ -146,6 +146,11 @@ impl From<&TenantChange> for v1::TenantChange {
             }
             TenantChange::SetQuota { tenant, quota } => Kind::SetQuota(limits(tenant, quota)),
             TenantChange::Remove { tenant } => Kind::Remove(tenant.to_string()),
+            TenantChange::Undelete { tenant, quota } => Kind::Undelete(limits(tenant, quota)),
+            TenantChange::Purge { tenant, created_at } => Kind::Purge(v1::tenant_change::Purge {
+                tenant: tenant.to_string(),
+                created_at_ms: created_at.unix_ms,
+            }),
             TenantChange::Join { user, token, secret_hash } => Kind::Join(Redemption {
                 user_id: format!("{user:032x}"),
                 token_id: token.clone(),
@@ -214,6 +219,14 @@ impl TryFrom<v1::TenantChange> for TenantChange {
                 quota: limits.quota.unwrap_or_default().into(),
             },
             Kind::Remove(text) => Self::Remove { tenant: tenant(&text)? },
+            Kind::Undelete(limits) => Self::Undelete {
+                tenant: tenant(&limits.tenant)?,
+                quota: limits.quota.unwrap_or_default().into(),
+            },
+            Kind::Purge(purge) => Self::Purge {
+                tenant: tenant(&purge.tenant)?,
+                created_at: crate::convert::timestamp(purge.created_at_ms),
+            },
             Kind::Join(join) => Self::Join {
                 user: hex_u128(&join.user_id, "user_id")?,
                 secret_hash: hash(&join.secret_hash, "secret_hash")?,

@@ -2,6 +2,7 @@
 
 use super::advice::{fill_disk, mount_disk};
 use super::disasters::{insert, rows};
+use crate::harness::wait_for;
 use crate::operations::database_identity::await_backup;
 use crate::operations::lab::{Host, Lab, assert_contains, with_lab};
 use crate::postgres_image::{self, TAG};
@@ -174,33 +175,90 @@ fn backups_that_were_turned_off_before_the_first_volume_stay_off() {
 }
 
 #[test]
-fn node_and_tenant_go_only_with_consent_to_lose_their_trash() {
+fn trash_and_backups_outlast_their_tenant_and_their_node() {
     with_lab(|lab| {
         let server = lab.init("");
         let worker = lab.join(2, &server, "--worker");
-        server.ok("backups off");
+        let billing = |command: &str| server.ok(&format!("--tenant billing {command}"));
         server.ok("node cordon m1");
         server.ok("tenant add billing");
-        server.ok("--tenant billing image load image.tar");
+        billing("image load image.tar");
         server.deploy("shop", "volumes = ['data:/www']");
-        server.ok("--tenant billing deploy -f app.toml");
-        server.ok("app rm shop --volumes --yes");
-        server.ok("--tenant billing app rm shop --volumes --yes");
-        server.wait_for("volume ls --deleted", "shop/data.1");
-        server.wait_for_error(
-            "tenant rm billing",
-            "add --yes, or only --accept lost-trash:billing/shop/data.1",
-        );
-        assert_contains(
-            &server.ok("tenant rm billing --yes 2>&1"),
-            "billing/shop/data.1 was to stay in the trash",
-        );
+        server.ok("app rm shop --volumes --purge --yes");
+        billing("deploy -f app.toml");
+        billing("exec shop -- sh -c 'echo monday >/www/orders'");
+        server.wait_for("--tenant billing backups run shop", "backed up");
+        let monday = server.shell("date -u +%FT%T.%3NZ");
+        billing("exec shop -- sh -c 'echo tuesday >/www/orders'");
+        billing("app rm shop --volumes --yes");
+        server.wait_for("tenant rm billing 2>&1 || true", "nodectl tenant add billing --undelete");
 
-        for refusal in [server.fails("node leave --node m2 --yes"), worker.fails("node leave")] {
-            assert_contains(&refusal, "volume shop/data.1 was to stay in the trash of m2");
-            assert_contains(&refusal, "add --force, or only --accept lost-trash:shop/data.1");
-        }
-        assert_contains(&worker.ok("node leave --accept lost-trash:shop/data.1"), "keep its data directory");
+        server.ok("tenant add billing");
+        assert!(!billing("volume ls --deleted").contains("shop/data.1"), "a later tenant inherits nothing");
+        assert!(!billing("backups ls").contains("shop/data.1"));
+        server.ok("tenant rm billing --purge");
+
+        server.ok("node uncordon m1");
+        assert_contains(&worker.ok("node leave"), "you can delete its data directory");
+        drop(worker);
+
+        server.ok("tenant add billing --undelete");
+        billing("volume undelete shop/data");
+        billing("image load image.tar");
+        billing("deploy -f app.toml");
+        assert_eq!(billing("exec shop -- cat /www/orders"), "tuesday\n");
+        billing(&format!("backups restore shop/data --at {}", monday.trim()));
+        server.wait_for("--tenant billing exec shop -- cat /www/orders", "monday");
+
+        billing("app rm shop --volumes --yes");
+        server.wait_for("tenant rm billing 2>&1 || true", "removed tenant billing");
+        server.ok("tenant rm billing --purge");
+        let files =
+            "find d1/volumes -name orders; find d1/backup-store -path '*billing*/snapshots/*'; echo listed";
+        wait_for("the purge", 60, || match server.shell(files).as_str() {
+            "listed\n" => Ok(()),
+            left => Err(left.to_owned()),
+        });
+        assert_contains(&server.fails("tenant add billing --undelete"), "has trash or backups left");
+    });
+}
+
+#[test]
+fn worker_and_the_recovery_key_bring_back_the_only_server() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let server = lab.init("");
+        let worker = lab.join(2, &server, "--worker");
+        server.ok("node cordon m2");
+        server.ok(&format!("image load {}", image.display()));
+        server.ok(&format!("db add postgres main --image {TAG} --memory 128MB --members 1"));
+        server.deploy("shop", "volumes = ['data:/www']");
+        server.ok("db connect main -c 'create table rows as select 1 as n'");
+        await_backup(&server, "main");
+        server.ok("backups run --cluster");
+
+        // All of these are newer than the cluster's state.
+        write_orders(&server, "teapot");
+        server.ok("backups run shop");
+        let before = server.shell("date -u +%FT%T.%3NZ");
+        write_orders(&server, "umbrella");
+        server.ok("backups run shop");
+        insert(&server, 2);
+        server.ok("db backups main");
+        let store = worker.data().join("backup-store");
+        drop(server);
+        drop(worker);
+
+        let mut host = lab.boot(3);
+        host.start(&format!("cluster restore --from {} --recovery-key-file key --zone z1", store.display()));
+        host.ok("image load image.tar");
+        host.ok(&format!("image load {}", image.display()));
+        host.wait_for("exec shop -- cat /www/orders", "umbrella");
+        host.wait_for("db connect main -Atc 'select sum(n) from rows'", "3");
+
+        host.ok(&format!("backups restore shop/data --at {}", before.trim()));
+        host.wait_for("exec shop -- cat /www/orders", "teapot");
+        host.ok("backups run shop");
     });
 }
 

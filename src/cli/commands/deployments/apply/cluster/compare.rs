@@ -147,7 +147,9 @@ impl Comparison<'_> {
             Some(_) => {
                 Kind::SetQuota(v1::SetQuotaRequest { name: name.to_owned(), quota, replaces_all: true })
             }
-            None => Kind::CreateTenant(v1::CreateTenantRequest { name: name.to_owned(), quota }),
+            None => {
+                Kind::CreateTenant(v1::CreateTenantRequest { name: name.to_owned(), quota, undelete: false })
+            }
         };
         if self.is_preview && !self.observed.is_administrator {
             self.needs.push((owned(&["tenant", name]), "an administrator".to_owned()));
