@@ -17,6 +17,7 @@ use crate::{Error, base_system, file_error, history, jobs, log, tls};
 use nodectl_base::{clock, durable};
 use nodectl_model::database::manifest::REPLICATION_PASSWORD_FILE;
 use nodectl_model::database::protocol::{Directive, Role};
+use nodectl_model::database::users::set_aside;
 use rustix::process::Signal;
 use std::fs;
 use std::time::{Duration, Instant};
@@ -69,6 +70,9 @@ impl Supervisor {
         stored.write(&layout.volume)?;
 
         let mut status = Status::new(environment.slot, stored);
+        if std::env::var_os(set_aside::AWAITED_VARIABLE).is_some() {
+            status.revocations = None;
+        }
         if status.stored.data == Data::Intact {
             status.timeline = Control::read(&layout).await.ok().map(|control| control.timeline);
         }
@@ -139,6 +143,9 @@ impl Supervisor {
             let stored = self.store_roles(&request.directive);
             self.note(stored);
             self.status.parameters.note(&request.directive);
+            if request.directive.revocations.is_some() {
+                self.status.revocations.clone_from(&request.directive.revocations);
+            }
             self.status.set_members(request.directive.members);
         }
 
@@ -361,6 +368,14 @@ impl Supervisor {
                     server.is_provisioned = true;
                 }
                 self.sampler.discard_sample();
+                self.hurry();
+            }
+            Step::RevokeLogins => {
+                let revocations = self.status.revocations.clone().unwrap_or_default();
+                self.execute(&revocations.sql()).await?;
+                if let Some(server) = &mut self.status.server {
+                    server.revoked = revocations;
+                }
                 self.hurry();
             }
             Step::ResumeReplay => self.execute("SELECT pg_wal_replay_resume()").await?,

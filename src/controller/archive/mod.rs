@@ -40,6 +40,7 @@ use nodectl_model::database::members::{FULL_PREFIX, REGROWTH_PREFIX};
 use nodectl_model::database::origin::Purpose;
 use nodectl_model::database::usage::SHORTAGES_PREFIX;
 use nodectl_model::database::users::login;
+use nodectl_model::database::users::set_aside;
 use nodectl_model::database::{imports, parameters, rehearsal};
 use nodectl_model::event::{EventKind, Fact, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
@@ -173,9 +174,15 @@ fn is_source_in_use(state: &ClusterState, id: &str) -> bool {
 fn spent_records(state: &ClusterState) -> Vec<String> {
     let mut keys = Vec::new();
     let ids: BTreeSet<&str> = state.databases.values().map(|database| database.id.as_str()).collect();
-    for prefix in
-        [REGROWTH_PREFIX, FULL_PREFIX, SHORTAGES_PREFIX, imports::PREFIX, login::PREFIX, parameters::PREFIX]
-    {
+    for prefix in [
+        REGROWTH_PREFIX,
+        FULL_PREFIX,
+        SHORTAGES_PREFIX,
+        imports::PREFIX,
+        login::PREFIX,
+        parameters::PREFIX,
+        set_aside::PREFIX,
+    ] {
         let spent = state.settings_under(prefix).filter(|(id, _)| !ids.contains(id));
         keys.extend(spent.map(|(id, _)| format!("{prefix}{id}")));
     }

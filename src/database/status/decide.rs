@@ -54,6 +54,7 @@ pub(crate) enum Step {
     Attach,
     Detach,
     Provision,
+    RevokeLogins,
     ResumeReplay,
     TerminateClients,
     ResetWeakSettings,
@@ -221,6 +222,9 @@ impl Status {
         if !server.is_provisioned && (server.needs_restart || server.has_raised_limits) {
             // A standby needs its primary's limits, so only a primary can lower them. No client is connected yet.
             return Some(Step::Stop(Shutdown::Fast));
+        }
+        if *self.revocations.as_ref()? != server.revoked {
+            return Some(Step::RevokeLogins);
         }
         if !server.is_provisioned {
             return Some(Step::Provision);

@@ -21,6 +21,7 @@ use nodectl_model::backoff::Backoff;
 use nodectl_model::database::parameters::Values;
 use nodectl_model::database::protocol::{Commits, Fork, Lsn, Member, Role, Version};
 use nodectl_model::database::usage::Usage;
+use nodectl_model::database::users::set_aside::Revocations;
 use replay::Replay;
 use sample::timeline;
 use std::time::Duration;
@@ -48,6 +49,8 @@ pub(crate) struct Status {
     pub space: Space,
     pub usage: Option<Usage>,
     pub parameters: Keeper,
+    /// The passwords that must not work. `None` until a database that was set aside has been told of them.
+    pub revocations: Option<Revocations>,
     pub is_terminating: bool,
     /// When to drop the replication slots of removed members. `None` unless this is the only member.
     pub slot_cleanup_at: Option<Duration>,
@@ -71,6 +74,8 @@ pub(crate) struct Server {
     pub stop: Option<(Shutdown, Duration)>,
     pub replay: Replay,
     pub is_provisioned: bool,
+    /// The passwords that it has been made to reject.
+    pub revoked: Revocations,
     /// The database's settings at its start.
     pub started_with: Values,
     /// One of them has changed that Postgres reads only then.
@@ -162,6 +167,7 @@ impl Status {
             space: Space::Enough,
             usage: None,
             parameters: Keeper::default(),
+            revocations: Some(Revocations::default()),
             is_terminating: false,
             slot_cleanup_at: None,
             problem: String::new(),

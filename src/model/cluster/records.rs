@@ -112,6 +112,8 @@ records_and_areas! {
         pub DATABASE_PARAMETERS: database::parameters::Parameters = database::parameters::PREFIX => Cluster;
         pub DATABASE_REVOKED_LOGINS: Vec<database::users::revoked::Login> = database::users::revoked::PREFIX
             => Tenant;
+        pub DATABASE_REVOKED_USERS: database::users::set_aside::Revocations = database::users::set_aside::PREFIX
+            => Cluster;
         pub DEPENDENCY_REQUEST: requests::Request = requests::REQUESTS
             => Tenant, TenantOf(ClusterState::request_settings_to);
         pub DNS_PROVIDER: dns::Provider = dns::PROVIDER => Cluster;

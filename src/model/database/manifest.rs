@@ -148,6 +148,9 @@ fn postgres_process(database: &Database, common: ProcessSpec, previous: Option<&
         ("PGDATA".to_owned(), format!("{}/{}", layout::MOUNT, layout::DATA_DIR)),
     ]);
     env.extend(database.is_temporary().then(|| (CONFINED_VARIABLE.to_owned(), "1".to_owned())));
+    if database.set_aside_from.is_some() {
+        env.insert(super::users::set_aside::AWAITED_VARIABLE.to_owned(), "1".to_owned());
+    }
 
     ProcessSpec {
         container: ContainerOptions {

@@ -70,6 +70,9 @@ pub struct Database {
     #[serde(default, skip_serializing_if = "resize::is_zero")]
     pub skipped_slots: u32,
     pub origin: Origin,
+    /// The database whose previous data it has, after a restore, an upgrade or an import. Since level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set_aside_from: Option<AppName>,
     /// The apps that `db attach` named, each with its variable. An app need not exist yet.
     pub attachments: BTreeMap<AppName, String>,
     /// Stays at its default for Valkey.
@@ -124,6 +127,7 @@ impl Database {
             members,
             skipped_slots: 0,
             origin,
+            set_aside_from: None,
             attachments: BTreeMap::new(),
             roles: roles::Roles::default(),
             created_at: Timestamp::default(),

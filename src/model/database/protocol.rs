@@ -7,6 +7,7 @@
 use super::parameters::{Progress, Revision};
 use super::roles::{Phase, Roles};
 use super::usage::Usage;
+use super::users::set_aside::Revocations;
 use crate::instance::Instance;
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ pub fn directive(state: &ClusterState, instance: &Instance) -> Option<Directive>
     Some(Directive {
         roles: is_current.then(|| roles.clone()),
         members: database.members,
+        revocations: state.revocations_of(database),
         ..Directive::default()
     })
 }
@@ -37,6 +39,9 @@ pub struct Directive {
     /// The member's memory limit, which the settings must fit into.
     #[serde(default)]
     pub memory_bytes: Option<u64>,
+    /// For a database that was set aside: the passwords that must stop working.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revocations: Option<Revocations>,
 }
 
 /// Orders the roles of one database.

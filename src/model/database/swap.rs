@@ -4,12 +4,13 @@
 //! |---|---|
 //! | The address, passwords, attachments, logs and backups so far | The id, volumes, members, roles and settings |
 //!
-//! Both databases must have the same passwords. The volumes move as in a rename, so nothing is copied.
+//! The new data must have the passwords of the name that it takes. The volumes move as in a rename, so nothing is copied.
 
 use super::Database;
 use super::archive::Archive;
 use crate::app::volume::VolumeRecord;
 use crate::apply::Effects;
+use crate::cluster::features::LEVEL_9;
 use crate::cluster::node::NodeStatus;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
@@ -19,6 +20,15 @@ use crate::state::ClusterState;
 use std::sync::Arc;
 
 impl ClusterState {
+    /// The record of `other`, once it is to take the previous data of `live`.
+    pub fn set_aside_in(&self, other: &Database, live: &Database) -> Database {
+        if self.feature_level < LEVEL_9 {
+            return other.clone();
+        }
+        let name = live.set_aside_from.as_ref().unwrap_or(&live.key.app);
+        Database { set_aside_from: Some(name.clone()), ..other.clone() }
+    }
+
     /// Members on nodes that are down do not count: a restore must work after their loss.
     pub fn has_database_stopped(&self, key: &AppKey) -> bool {
         let mut nodes = self.instances_of(key).filter_map(|instance| self.nodes.get(&instance.node));
@@ -47,7 +57,7 @@ impl ClusterState {
         let old_volumes = self.take_members(fx, &old.key);
         let new_volumes = self.take_members(fx, &new.key);
         self.install_data(fx, &old, &new, new_volumes)?;
-        self.install_data(fx, &new, &old, old_volumes)?;
+        self.install_data(fx, &self.set_aside_in(&new, &old), &old, old_volumes)?;
         self.swap_suspensions(&old.key, &new.key);
 
         let message = format!("database {key} has new data; its previous data is database {other}");
@@ -88,6 +98,7 @@ impl ClusterState {
         let database = Database {
             key: name.key.clone(),
             attachments: name.attachments.clone(),
+            set_aside_from: name.set_aside_from.clone(),
             created_at: name.created_at,
             ..data.clone()
         };

@@ -10,10 +10,13 @@ use crate::attempt::{Attempt, Progress, waiting};
 use crate::effect::{DatabaseEffect, Sql};
 use crate::{Effect, Error};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
-use nodectl_model::database::{Database, Engine};
+use nodectl_model::database::members::REGROWTH_PREFIX;
+use nodectl_model::database::{Change, Database, Engine};
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::operation::DatabaseReplacement;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,7 +133,7 @@ pub(super) fn start_previous(attempt: &mut Attempt, plan: &DatabaseReplacement) 
     }
 
     match resume(attempt, &previous.key).and_then(|()| open(attempt, &previous, &plan.databases)) {
-        Ok(()) => {}
+        Ok(()) => return shrink_previous(attempt, plan),
         Err(_) if attempt.elapsed() < PREVIOUS_WAIT => {
             return waiting(format!("{} is starting", plan.target));
         }
@@ -141,6 +144,30 @@ pub(super) fn start_previous(attempt: &mut Attempt, plan: &DatabaseReplacement) 
         }
     }
     Ok(Progress::Done)
+}
+
+/// The previous data serves no app, so it needs no failover.
+fn shrink_previous(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress, Error> {
+    attempt.refresh()?;
+    let previous = database_of(attempt, &plan.target, &plan.source_id)?;
+    if previous.set_aside_from.is_none() || attempt.state.intended_members(&previous) == 1 {
+        return Ok(Progress::Done);
+    }
+
+    let key = &previous.key;
+    let counts = BTreeMap::from([(previous.engine.process(), 1)]);
+    let regrowth = SettingChange::remove(format!("{REGROWTH_PREFIX}{}", previous.id));
+    let steps = vec![Action::Scale { app: key.clone(), counts }, Action::ChangeSettings(vec![regrowth])];
+    match attempt.propose(Change::KeepPrimary { modified: previous.modified }.of(key, steps)) {
+        Err(Error::Conflict(_)) if attempt.elapsed() < PREVIOUS_WAIT => waiting(format!("{key} is starting")),
+        Err(Error::Conflict(_)) => {
+            attempt
+                .operation
+                .note(format!("warning: {key} keeps all its members: see `nodectl help db resize`"));
+            Ok(Progress::Done)
+        }
+        result => result.map(|()| Progress::Done),
+    }
 }
 
 fn plan_swap(attempt: &mut Attempt, source: Arc<Database>, target: Arc<Database>) -> Result<Action, Error> {

@@ -70,6 +70,21 @@ fn database_keeps_its_urls_through_an_upgrade_and_a_restore_to_a_time_before_it(
         assert_eq!(seen_at("$DATABASE_URL"), "{1}\n8MB\n");
         assert_eq!(seen_at(&user), "{1}\n8MB\n");
         assert_eq!(query(&host, "main-old-2", ROWS), "{1,2,3}");
+        assert_contains(&host.ok("db ls"), "(previous data of main)");
+
+        // One copy runs while the user is removed, and the other starts afterwards.
+        let in_copy =
+            |name: &str| from_shop(&user.replace("main.internal", &format!("{name}.internal")), ROWS);
+        assert_eq!(host.ok(&in_copy("main-old")), "{1,2}\n");
+        host.ok("app stop main-old-2");
+        host.ok("db user rm main ann");
+        host.wait_for_error(&in_copy("main-old"), "password authentication failed");
+        host.ok("app start main-old-2");
+        host.wait_for("db connect main-old-2 -Atc 'select count(*) from rows'", "3");
+        host.wait_for_error(&in_copy("main-old-2"), "password authentication failed");
+
+        let as_app = from_shop("$(echo $DATABASE_URL | sed s/main.internal/main-old.internal/)", ROWS);
+        assert_contains(&host.fails(&as_app), "password authentication failed");
     });
 }
 

@@ -126,7 +126,7 @@ impl Api {
         })
     }
 
-    /// Keeps a restore from bringing the user's old password back. It comes last, because it needs a quorum.
+    /// Keeps a restore, and the previous data, from accepting the old password. It comes last, because it needs a quorum.
     async fn record_revocation(
         &self,
         database: &Database,
@@ -136,8 +136,12 @@ impl Api {
     ) -> Result<(), Fault> {
         loop {
             let state = self.view(false).await?.state;
-            let record = state.revoke_login(&database.key, user, digest, change == UserChange::Remove);
-            let action = Action::ChangeSettings(vec![record.map_err(Rejection::from)?]);
+            let is_removed = change == UserChange::Remove;
+            let mut changes =
+                state.revoke_in_previous_data(&database.key, user, is_removed).map_err(Rejection::from)?;
+            changes
+                .push(state.revoke_login(&database.key, user, digest, is_removed).map_err(Rejection::from)?);
+            let action = Action::ChangeSettings(changes);
             match self.store.propose(&self.by(), action).await {
                 Err(StoreError::Rejected(Rejection::Conflict(_))) => tokio::time::sleep(RETRY_DELAY).await,
                 result => return Ok(result.map(drop)?),

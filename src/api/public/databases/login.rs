@@ -105,21 +105,31 @@ impl Api {
         user: &str,
         password: &str,
     ) -> Result<Action, Fault> {
+        Ok(Change::Steps.of(&database.key, self.login_steps(&mut state.clone(), database, user, password)?))
+    }
+
+    /// The steps that store a login. `after` gets the new secrets.
+    pub(super) fn login_steps(
+        &self,
+        after: &mut ClusterState,
+        database: &Database,
+        user: &str,
+        password: &str,
+    ) -> Result<Vec<Action>, Fault> {
         let values = [
             (Credential::Password, password.to_owned()),
             (Credential::Url, database.engine.url_of(user, &database.host(), password)),
             (Credential::ReplicaUrl, database.engine.url_of(user, &database.replica_host(), password)),
         ];
-        let mut after = state.clone();
         let mut steps = Vec::new();
         for (credential, value) in values {
             let id = secret_id(database, credential);
-            let actions = self.actions_to_set(&after, &id, &SecretValue::new(value.into_bytes()))?;
-            self.apply_to_copy(&mut after, Change::Steps.of(&database.key, actions.clone()))?;
+            let actions = self.actions_to_set(after, &id, &SecretValue::new(value.into_bytes()))?;
+            self.apply_to_copy(after, Change::Steps.of(&database.key, actions.clone()))?;
             steps.extend(actions);
         }
         steps.push(Action::ChangeSettings(vec![database.set_user(user)]));
-        Ok(Change::Steps.of(&database.key, steps))
+        Ok(steps)
     }
 }
 

@@ -68,6 +68,7 @@ impl Api {
             v1::DatabaseStatus {
                 name: key.to_string(),
                 may_change: auth::has_role(&key.tenant, Some(&key.app), rights::Role::Deployer),
+                set_aside_from: database.set_aside_from.as_ref().map(ToString::to_string).unwrap_or_default(),
                 engine: engine.to_string(),
                 version,
                 image: release.map(|release| release.image_name.clone()).unwrap_or_default(),

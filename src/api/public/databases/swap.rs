@@ -2,10 +2,11 @@
 
 use super::release;
 use crate::{Api, Fault};
+use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
 use nodectl_model::database::manifest::Size;
-use nodectl_model::database::{Change, Database};
+use nodectl_model::database::{APP_USER, Change, Database};
 use std::sync::Arc;
 
 impl Api {
@@ -17,7 +18,15 @@ impl Api {
         new: &Database,
     ) -> Result<Action, Fault> {
         let mut steps = self.release_for_data(state, old, new).await?;
-        steps.extend(self.release_for_data(state, new, old).await?);
+
+        // With a password of its own, the previous data keeps none that the live database revokes later.
+        let previous = state.set_aside_in(new, old);
+        let mut state = state.clone();
+        if previous.set_aside_from.is_some() {
+            let password = format!("{:032x}", clock::random_u128());
+            steps.extend(self.login_steps(&mut state, &previous, APP_USER, &password)?);
+        }
+        steps.extend(self.release_for_data(&state, &previous, old).await?);
         Ok(Change::Swap { other: new.key.app.clone(), other_id: new.id.clone() }.of(&old.key, steps))
     }
 

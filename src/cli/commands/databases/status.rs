@@ -44,6 +44,9 @@ pub(crate) struct DatabaseView {
     activity: Option<serde_json::Value>,
     warnings: Vec<String>,
     url_secret: String,
+    /// The database whose previous data it has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    set_aside_from: Option<String>,
     created_at: String,
 }
 
@@ -101,7 +104,11 @@ pub async fn list(args: ReadArguments, client: &Client) -> anyhow::Result<()> {
     let mut table = Table::new(&["NAME", "ENGINE", "STATE", "MEMBERS", "MEMORY", "BACKUP", "APPS"]);
     for status in &databases {
         let ready = status.members.iter().filter(|member| member.ready).count();
-        let apps: Vec<&str> = status.attachments.iter().map(|attachment| attachment.app.as_str()).collect();
+        let mut apps: Vec<String> =
+            status.attachments.iter().map(|attachment| attachment.app.clone()).collect();
+        if !status.set_aside_from.is_empty() {
+            apps.push(format!("(previous data of {})", status.set_aside_from));
+        }
         table.row(vec![
             status.name.as_str().into(),
             format!("{} {}", status.engine, status.version).into(),
@@ -276,6 +283,7 @@ impl From<DatabaseStatus> for DatabaseView {
             activity: None,
             warnings: status.warnings,
             url_secret: status.url_secret,
+            set_aside_from: filled(status.set_aside_from),
             created_at: units::rfc3339(status.created_at_ms),
         }
     }

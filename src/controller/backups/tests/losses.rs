@@ -42,6 +42,7 @@ impl Cluster {
             members: 1,
             skipped_slots: 0,
             origin: Origin::Empty,
+            set_aside_from: None,
             attachments: BTreeMap::new(),
             roles: Default::default(),
             created_at: Timestamp::default(),

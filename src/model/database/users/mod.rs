@@ -7,6 +7,7 @@
 pub(super) mod grants;
 pub mod login;
 pub mod revoked;
+pub mod set_aside;
 
 use super::{APP_USER, REPLICATION_USER, SUPERUSER, admin};
 use crate::command::Rejection;

@@ -67,11 +67,17 @@ impl ClusterState {
 }
 
 /// A statement that drops the users whose passwords have one of the digests `removed`, and takes the password from
-/// those with one of `replaced`. A role that still owns something cannot be dropped, so it loses its name instead.
+/// those with one of `replaced`.
 pub fn sql(removed: &[String], replaced: &[String]) -> String {
-    let array = |digests: &[String]| {
-        let valid = digests.iter().filter(|digest| digest.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        format!("'{{{}}}'::text[]", valid.map(String::as_str).collect::<Vec<_>>().join(","))
+    sql_matching(DIGEST, removed, replaced)
+}
+
+/// Like [`sql`], with the values of another expression on `pg_authid`. A role that still owns something cannot be
+/// dropped, so it loses its name instead.
+pub(super) fn sql_matching(expression: &str, removed: &[String], replaced: &[String]) -> String {
+    let array = |values: &[String]| {
+        let valid = values.iter().filter(|value| users::parse_user(value).is_ok());
+        format!("ARRAY[{}]::text[]", Vec::from_iter(valid.map(|value| format!("'{value}'"))).join(", "))
     };
     let removed = array(removed);
     let replaced = array(replaced);
@@ -79,9 +85,10 @@ pub fn sql(removed: &[String], replaced: &[String]) -> String {
 
     format!(
         "DO $$ DECLARE it record; BEGIN
-         FOR it IN SELECT own.oid, rolname, {DIGEST} = ANY ({removed}) AS is_removed
-                   FROM {roles} AND {DIGEST} = ANY ({removed} || {replaced}) LOOP
+         FOR it IN SELECT own.oid, rolname, {expression} = ANY ({removed}) AS is_removed
+                   FROM {roles} AND {expression} = ANY ({removed} || {replaced}) LOOP
              EXECUTE format('ALTER ROLE %I PASSWORD NULL', it.rolname);
+             PERFORM pg_terminate_backend(pid) FROM pg_stat_activity WHERE usesysid = it.oid;
              CONTINUE WHEN NOT it.is_removed;
              BEGIN
                  EXECUTE format('DROP ROLE %I', it.rolname);
