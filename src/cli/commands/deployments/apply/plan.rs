@@ -253,7 +253,7 @@ impl Plan {
         for plan in self.deploys() {
             let parts = consent::removed_parts(&plan.all_findings());
             let names = parts.into_iter().map(|part| format!("{part} of app {}", plan.app));
-            removals.extend(names.map(|name| Removal { name, before: String::new() }));
+            removals.extend(names.map(|name| Removal { name, before: String::new(), path: Vec::new() }));
         }
         removals
     }
@@ -265,9 +265,16 @@ impl Plan {
             answers.confirm(out, plan).map_err(|error| error.context(plan.app.clone()))?;
         }
 
+        if !confirm::is_interactive(out) {
+            let mut resets = losses::resets(&self.file, &self.changes);
+            resets.retain(|finding| finding.lacks_consent(&answers.accepted));
+            resets.iter().for_each(|finding| out.note(plain(&finding.to_note())));
+            return Ok(answers.check(resets)?);
+        }
+
         let removals = losses::removals(&self.file, &self.changes);
         let removed: Vec<String> = removals.into_iter().map(|removal| removal.name).collect();
-        if removed.is_empty() || !confirm::is_interactive(out) {
+        if removed.is_empty() {
             return Ok(());
         }
         confirm::require(&format!("this removes {}; apply anyway?", removed.join(", ")))

@@ -61,7 +61,7 @@ impl Summary {
             apps.row(vec![app.as_str().into(), (*result).into(), file.as_str().into()]);
         }
         let mut removals = Table::new(&["REMOVAL", "BEFORE"]);
-        for Removal { name, before } in &self.removals {
+        for Removal { name, before, .. } in &self.removals {
             removals.row(vec![name.as_str().into(), before.as_str().into()]);
         }
         let mut left = Table::new(&["LEFT ALONE", "TO MATCH THE DIRECTORY"]);

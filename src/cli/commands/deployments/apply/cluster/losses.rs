@@ -7,6 +7,7 @@ use super::description::Database;
 use super::file::{ClusterFile, Errors};
 use super::observe::Observed;
 use crate::commands::deployments::apply::order::ManifestFile;
+use nodectl_model::finding::{Finding, code};
 use nodectl_model::manifest::ManifestError;
 use serde::Serialize;
 
@@ -18,6 +19,9 @@ pub struct Removal {
     /// Empty for a part of an app.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub before: String,
+    /// Its key in the cluster file; empty for a part of an app.
+    #[serde(skip)]
+    pub path: Vec<String>,
 }
 
 pub fn removals(file: &ClusterFile, changes: &[Change]) -> Vec<Removal> {
@@ -29,11 +33,31 @@ pub fn removals(file: &ClusterFile, changes: &[Change]) -> Vec<Removal> {
             let path: Vec<&str> = change.path.iter().map(String::as_str).chain([key]).collect();
             let has_default = matches!(path[..], ["backups", _] | ["receiver", _, "interval"]);
             if difference.after.is_none() || (has_default && !file.has(&path)) {
-                found.push(Removal { name: path.join("."), before });
+                let path: Vec<String> = path.into_iter().map(str::to_owned).collect();
+                found.push(Removal { name: path.join("."), before, path });
             }
         }
     }
     found
+}
+
+/// A finding for each setting that would return to its default only because the file lacks its key. The variables of a
+/// config set are no settings: deleting a line is the way to remove one.
+pub fn resets(file: &ClusterFile, changes: &[Change]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for Removal { name, before, path } in removals(file, changes) {
+        let path: Vec<&str> = path.iter().map(String::as_str).collect();
+        if matches!(path[0], "config" | "app") || file.has(&path) {
+            continue;
+        }
+        let text = format!("{name} is {before}, and would return to its default, because the file lacks it");
+        findings.push(
+            Finding::warning(&name, text)
+                .needing_consent(format!("reset {name}"))
+                .with_code(code::RESET_SETTING),
+        );
+    }
+    findings
 }
 
 /// An error for each change that would give up data although the file does not say so.
@@ -148,6 +172,24 @@ mod tests {
         let found = removals(&file, &changes(&file, &observed, &BTreeMap::new(), false).unwrap());
         let names: Vec<&str> = found.iter().map(|it| it.name.as_str()).collect();
         assert_eq!(names, ["backups.schedule", "ingress.dashboard_host"]);
+    }
+
+    #[test]
+    fn reset_of_a_setting_needs_consent_unless_the_file_states_it() {
+        let observed = cluster(
+            "ingress = { domain = 'a.test', trusted_proxies = ['10.0.0.0/8'] }\nconfig.common = { A = '1', B = '2' }",
+        );
+        let ids = |text: &str| -> Vec<String> {
+            let file = read(text);
+            resets(&file, &changes(&file, &observed, &BTreeMap::new(), false).unwrap())
+                .iter()
+                .map(Finding::id)
+                .collect()
+        };
+
+        assert_eq!(ids("ingress.domain = 'a.test'"), ["reset-setting:ingress.trusted_proxies"]);
+        assert!(ids("ingress = { domain = 'a.test', trusted_proxies = [] }").is_empty());
+        assert!(ids("config.common = { A = '1' }").is_empty());
     }
 
     #[test]
