@@ -161,6 +161,25 @@ pub fn recorded_content(state: &ClusterState) -> BTreeSet<Digest> {
     stored.collect()
 }
 
+/// The names of the pushed content that is no image of the cluster, such as charts and signatures.
+pub fn artifacts(state: &ClusterState) -> Vec<String> {
+    let mut names = Vec::new();
+    for repository in Repository::all(state) {
+        let Repository { tenant, name } = &repository;
+        for tag in repository.tags(state).into_keys() {
+            if repository.named_image(state, &tag).is_none() {
+                names.push(format!("{tenant}/{name}:{tag}"));
+            }
+        }
+        for (digest, record) in repository.manifests(state) {
+            if record.subject.is_some() {
+                names.push(format!("{tenant}/{name}@{}", digest.as_str()));
+            }
+        }
+    }
+    names
+}
+
 /// The reason why `name`, which was pushed, is not among the cluster's images.
 pub fn unrunnable_reason(state: &ClusterState, tenant: &TenantName, name: &ImageName) -> Option<String> {
     let repository = Repository { tenant: tenant.clone(), name: name.repository().to_owned() };

@@ -6,6 +6,7 @@ use crate::{Api, Fault, View};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nodectl_controller::keys::to_wire;
+use nodectl_images::registry::catalog;
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
 use nodectl_model::time::Timestamp;
@@ -81,11 +82,22 @@ impl Api {
             let header = v1::BackupHeader { with_images, with_volumes, ..header(&view.state, &node, at) };
             let body = |body: &mut dyn Write| {
                 sections::write(body, sections::STATE, |mut section| write_view(&mut section, &view))?;
+                let mut report = None;
                 if with_volumes {
-                    let _ = report_sender.send(api.write_volumes(body, &view.state, request.skip_missing)?);
+                    report = Some(api.write_volumes(body, &view.state, request.skip_missing)?);
                 }
                 if with_images {
                     api.write_images(body, &view.state)?;
+                    for name in catalog::artifacts(&view.state) {
+                        let report = report.get_or_insert_default();
+                        report.warnings.push(format!(
+                            "the backup lacks {name}, which is no image: push it again after a restore"
+                        ));
+                        report.missing.push(name);
+                    }
+                }
+                if let Some(report) = report {
+                    let _ = report_sender.send(report);
                 }
                 Ok(())
             };
