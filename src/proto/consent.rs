@@ -40,6 +40,16 @@ impl v1::EditOptions {
     pub fn accepted(&self) -> Vec<String> {
         of_leave_volumes(self.leave_volumes)
     }
+
+    /// Consents to the findings with these codes, as far as the message has a field for them.
+    pub fn accept_codes(&mut self, codes: &[&str]) {
+        self.leave_volumes |= codes.contains(&LEFT_VOLUME);
+    }
+
+    /// Consents to every finding that an edit can have.
+    pub fn accept_all(&mut self) {
+        self.accept_codes(&[LEFT_VOLUME]);
+    }
 }
 
 impl v1::DeployRepositoryRequest {
@@ -47,12 +57,27 @@ impl v1::DeployRepositoryRequest {
     pub fn accepted(&self) -> Vec<String> {
         of_leave_volumes(self.leave_volumes)
     }
+
+    /// As [`v1::EditOptions::accept_codes`].
+    pub fn accept_codes(&mut self, codes: &[&str]) {
+        self.leave_volumes |= codes.contains(&LEFT_VOLUME);
+    }
 }
 
 impl v1::DeployProjectRequest {
     /// As [`v1::DeployRequest::accepted`].
     pub fn accepted(&self) -> Vec<String> {
         [of_leave_volumes(self.leave_volumes), self.accepted_findings.clone()].concat()
+    }
+
+    /// Consents to the findings with these codes. It prefers the single field, which a server of 0.8 knows too.
+    pub fn accept_codes(&mut self, codes: &[&str]) {
+        for code in codes {
+            match *code {
+                LEFT_VOLUME => self.leave_volumes = true,
+                other => self.accepted_findings.push(other.to_owned()),
+            }
+        }
     }
 }
 

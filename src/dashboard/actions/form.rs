@@ -132,10 +132,6 @@ impl Form {
         self.consent("--force", "Supersede the rollout in progress")
     }
 
-    pub fn leave_volumes(&mut self, flag: &str) -> bool {
-        self.consent_named("leave_volumes", flag, "Leave behind the volumes that are no longer mounted")
-    }
-
     /// The rollout of a changed variable, which the dialog does not wait for.
     pub fn roll(&mut self) -> Option<v1::RollRequest> {
         let label = "Deploy the change now";

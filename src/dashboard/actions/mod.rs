@@ -11,6 +11,7 @@
 
 mod apps;
 mod cluster;
+pub(super) mod consents;
 mod deploys;
 mod field;
 mod form;

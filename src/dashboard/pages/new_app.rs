@@ -2,6 +2,7 @@
 
 use super::source::{builds, git_push};
 use super::{Context, Page, projects, tasks};
+use crate::actions::consents;
 use crate::http::Fields;
 use crate::widgets::{self, input};
 use maud::{Html, html};
@@ -119,10 +120,7 @@ fn repository(context: &Context, last: &Fields) -> Html {
             "Send the token even if the URL is plain http"
         }
         (app_fields(last, if is_local { "from nodectl.toml or the URL" } else { "the repository's name" }))
-        label class="check" {
-            input type="checkbox" name="leave_volumes";
-            "Leave behind the volumes that it no longer mounts" @if is_local { " (with a token)" }
-        }
+        (consents::checkbox("check", if is_local { " (with a token)" } else { "" }))
     };
 
     if is_local {

@@ -2,6 +2,7 @@
 
 mod browser;
 mod commands;
+mod consents;
 mod day;
 mod metrics;
 mod recorder;

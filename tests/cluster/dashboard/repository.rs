@@ -228,7 +228,7 @@ fn cancelling_a_build_spares_another_deploy_of_the_app() {
     });
 }
 
-fn dashboard(node: &Node) -> Curl {
+pub fn dashboard(node: &Node) -> Curl {
     let socket = node.data.join("api.sock");
     let curl = Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()]);
     curl.header("Origin: https://localhost")

@@ -122,7 +122,10 @@ async fn change(
 ) -> anyhow::Result<ExitCode> {
     let (out, app) = args.begin()?;
     let mut message = EditRequest { app, set, unset, ..EditRequest::default() };
-    message.options = Some(EditOptions { leave_volumes: is_confirmed, ..args.options() });
+    let options = message.options.insert(args.options());
+    if is_confirmed {
+        options.accept_all();
+    }
     let mut edits = client.edits().await?;
 
     let mut consent = confirm::Consent::default();
@@ -133,7 +136,7 @@ async fn change(
         let warnings = notes_of(&preview.map_err(from_status)?.into_inner(), Level::NeedsConsent);
         if !warnings.is_empty() {
             confirm::warn(&warnings);
-            message.options = Some(EditOptions { leave_volumes: true, ..args.options() });
+            message.options.get_or_insert_default().accept_all();
             consent = confirm::plan(client, rpc::edits::SET, &message, "change it anyway?", |it| {
                 notes_of(&it, Level::Warning)
             })
@@ -159,7 +162,7 @@ impl EditArguments {
     }
 
     pub fn options(&self) -> EditOptions {
-        EditOptions { dry_run: self.dry_run, force: self.force, wait_ms: WAIT_MS, leave_volumes: false }
+        EditOptions { dry_run: self.dry_run, force: self.force, wait_ms: WAIT_MS, ..EditOptions::default() }
     }
 
     /// Awaits the edit, shows it, and follows its rollout.

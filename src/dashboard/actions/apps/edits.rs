@@ -1,6 +1,6 @@
 //! Changes to a running app's settings, domains and visibility, and its exported manifest.
 
-use crate::actions::{Action, Declared, Form, Outcome, Work, call, words};
+use crate::actions::{Action, Declared, Form, Outcome, Work, call, consents, words};
 use crate::identity::Right::AppDeployer;
 use crate::widgets;
 use maud::html;
@@ -73,7 +73,9 @@ fn change_visibility(form: &mut Form) -> Declared {
 }
 
 fn edit(form: &mut Form, request: v1::EditRequest) -> Work {
-    let options = v1::EditOptions { leave_volumes: form.leave_volumes("--yes"), ..options(form) };
+    let accepted = consents::declare(form);
+    let mut options = options(form);
+    options.accept_codes(accepted);
     call(rpc::edits::SET, v1::EditRequest { options: Some(options), ..request }, outcome)
 }
 

@@ -1,7 +1,7 @@
 //! The actions on a project's page: values, passwords, updates, backups, restores and its removal.
 
 use super::variables;
-use crate::actions::{Action, Declared, Form, Outcome, Work, call, deploys::projects};
+use crate::actions::{Action, Declared, Form, Outcome, Work, call, consents, deploys::projects};
 use crate::client::encode;
 use crate::identity::Right::Deployer;
 use crate::{pages, widgets};
@@ -36,7 +36,7 @@ async fn deploy(form: &mut Form, update: bool) -> Declared {
         request.host = form.input("host", "Domain").hint("unchanged").option("--host");
     }
     if update {
-        request.leave_volumes = form.leave_volumes("--leave-volumes");
+        request.accept_codes(consents::declare_for_update(form));
         request.no_backup = form.consent("--no-backup", "Update without a backup");
         request.remove_orphans = form.switch("--remove-orphans", "Remove the services that it no longer has");
     }

@@ -2,7 +2,7 @@
 
 use super::{projects, repository};
 use crate::actions::{
-    Action, Declared, Form, Outcome, Work, apps::variables, optional_number, plan, respond,
+    Action, Declared, Form, Outcome, Work, apps::variables, consents, optional_number, plan, respond,
 };
 use crate::client::encode;
 use crate::identity::Right::AppDeployer;
@@ -12,7 +12,6 @@ use crate::{Repository, states};
 use data_encoding::BASE64URL_NOPAD;
 use http::Response;
 use maud::{Html, html};
-use nodectl_model::finding::code;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, deploy_request::Source};
 use prost::Message;
@@ -24,7 +23,7 @@ pub(super) const ACTIONS: &[Action] =
     &[Action::new("plan", AppDeployer, plan).without_dry_run(), Action::new("deploy", AppDeployer, deploy)];
 
 fn plan(form: &mut Form) -> Declared {
-    form.leave_volumes("--yes");
+    consents::declare(form);
     Ok(Work::Steps(Box::pin(submit_source(Context::clone(&form.context())))))
 }
 
@@ -69,9 +68,10 @@ async fn plan_dialog(context: &Context) -> Result<(String, Outcome), Status> {
 
     let mut next = context.clone();
     next.fields.0.insert("request".to_owned(), BASE64URL_NOPAD.encode(&request.encode_to_vec()));
-    let mut consents = v1::PlanReply { findings: plan.findings.clone(), ..Default::default() };
-    consents.findings.retain(|finding| finding.level() == v1::FindingLevel::NeedsConsent);
-    next.fields.0.insert("consents".to_owned(), BASE64URL_NOPAD.encode(&consents.encode_to_vec()));
+    let mut open =
+        v1::PlanReply { findings: plan.findings.clone(), reports_findings: true, ..Default::default() };
+    open.findings.retain(|finding| finding.level() == v1::FindingLevel::NeedsConsent);
+    next.fields.0.insert("consents".to_owned(), BASE64URL_NOPAD.encode(&open.encode_to_vec()));
     next.fields.0.insert("title".to_owned(), format!("Plan for {}", plan.app));
     let mut form = Form::opening(&next);
     form.show(describe(&plan));
@@ -138,20 +138,12 @@ fn deploy(form: &mut Form) -> Declared {
     Ok(Work::Stream { method: rpc::apps::DEPLOY.name, request: encoded, steps })
 }
 
-/// Gives each finding of the plan that needs consent a box of its own. Volumes share one, which is always there, because
-/// the build may leave another.
+/// Adds the boxes for the findings that the dialog carries, and accepts those that are ticked.
 fn add_consents(form: &mut Form, request: &mut v1::DeployRequest) {
     let encoded = BASE64URL_NOPAD.decode(form.parameter("consents").as_bytes()).unwrap_or_default();
     let plan = v1::PlanReply::decode(encoded.as_slice()).unwrap_or_default();
-    for (index, finding) in plan.all_findings().iter().filter(|it| it.code != code::LEFT_VOLUME).enumerate() {
-        let label = format!("Yes, {}", finding.consent_purpose().unwrap_or_default());
-        if form.consent_named(&format!("accept.{index}"), "--yes", &label) {
-            request.accept(&finding.id());
-        }
-    }
-
-    if form.leave_volumes("--yes") {
-        request.accept(code::LEFT_VOLUME);
+    for id in consents::declare_for_plan(form, &plan.all_findings()) {
+        request.accept(&id);
     }
 }
 

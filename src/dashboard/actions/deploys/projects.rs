@@ -1,7 +1,7 @@
 //! Deploys a template or a Compose file, after showing its images, ports and volumes, and its plan.
 
 use super::builds;
-use crate::actions::{Outcome, apps::variables, plan, respond, words};
+use crate::actions::{Outcome, apps::variables, consents, plan, respond, words};
 use crate::builds::Build;
 use crate::client::{Replies, encode};
 use crate::pages::{Context, projects};
@@ -45,17 +45,18 @@ fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
     }
 
     let field = |name: &str| context.field(name).trim().to_owned();
-    Ok(v1::DeployProjectRequest {
+    let mut request = v1::DeployProjectRequest {
         project: field("project"),
         template: field("template"),
         compose: context.field("compose").replace("\r\n", "\n"),
         host: field("host"),
         publish: words(context.field("publish")),
-        leave_volumes: context.is_checked("leave_volumes"),
         remove_orphans: context.is_checked("remove_orphans"),
         variables,
         ..Default::default()
-    })
+    };
+    request.accept_codes(consents::posted(context));
+    Ok(request)
 }
 
 /// Starts the deploy if its plan still holds, and follows it. `shown` are the warnings that the user has confirmed.

@@ -1,7 +1,7 @@
 //! Deploys an app again from the source that it remembers.
 
 use super::{deploy, repository};
-use crate::actions::{Action, Declared, Form, Work, announce, apps::edits, call};
+use crate::actions::{Action, Declared, Form, Work, announce, apps::edits, call, consents};
 use crate::client::encode;
 use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
@@ -18,10 +18,9 @@ async fn redeploy(form: &mut Form) -> Declared {
     let request = v1::ListRepositoriesRequest { app: app.clone(), ..Default::default() };
     if !context.read(rpc::repositories::LIST, request).await?.repositories.is_empty() {
         form.name("Redeploy", &app, "git repo set");
-        let field = form.input("commit", "A commit that may leave volumes behind").hint("none");
-        let leave_volumes_commit = field.option("--leave-volumes");
         let message = format!("Deploying {app} from its repository.");
-        let request = v1::ConnectRepositoryRequest { app, leave_volumes_commit, ..Default::default() };
+        let mut request = v1::ConnectRepositoryRequest { app, ..Default::default() };
+        consents::declare_for_commit(form, &mut request);
         return Ok(announce(rpc::repositories::CONNECT_APP, request, message));
     }
 
@@ -46,7 +45,7 @@ fn from_repository(form: &mut Form, context: &Context, source: v1::AppSource) ->
     form.argument(&source.directory);
     form.input("token", "Access token").hint("for a private repository; it is not stored").secret().value();
     form.consent_named("allow_http", "", "Send the token even if the URL is plain http");
-    form.leave_volumes("--yes");
+    consents::declare(form);
     form.output();
 
     let mut context = context.clone();

@@ -1,7 +1,7 @@
 //! Has a server fetch, build and deploy a repository.
 
 use super::{builds, projects};
-use crate::actions::{Outcome, apps::variables, optional_number, plan, respond};
+use crate::actions::{Outcome, apps::variables, consents, optional_number, plan, respond};
 use crate::builds::Build;
 use crate::client::{Replies, encode};
 use crate::pages::Context;
@@ -31,18 +31,19 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
 
 pub(super) fn request(context: &Context) -> Result<v1::DeployRepositoryRequest, Status> {
     let field = |name: &str| context.field(name).trim().to_owned();
-    Ok(v1::DeployRepositoryRequest {
-        tenant: String::new(),
+    let mut request = v1::DeployRepositoryRequest {
         app: app_of(context),
         url: field("url"),
         reference: field("ref"),
         directory: field("directory"),
         token: field("token"),
         allow_http: context.is_checked("allow_http"),
-        leave_volumes: context.is_checked("leave_volumes"),
         port: optional_number("the port", context.field("port"))?,
         env: variables::parse(context.field("env"))?,
-    })
+        ..Default::default()
+    };
+    request.accept_codes(consents::posted(context));
+    Ok(request)
 }
 
 /// Starts the deploy if its plan still holds, and follows it.
