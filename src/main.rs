@@ -59,6 +59,7 @@ fn main() -> ExitCode {
         Some("oci") => return nodectl_runtime::oci::main(&args[1..]),
         _ if nodectl_runtime::oci::is_called(&name) => return nodectl_runtime::oci::main(&args),
         _ if nodectl_api::git::hook::is_called(&name) => return nodectl_api::git::hook::main(),
+        Some(nodectl_cli::child::VERB) => return nodectl_cli::child::main(),
         Some("shim") => return nodectl_runtime::shim::main(&args[1..]),
         Some("exec-helper") => return nodectl_runtime::exec::helper::main(&args[1..]),
         Some(nodectl_runtime::pause::VERB) => return nodectl_runtime::pause::main(&args[1..]),

@@ -97,6 +97,14 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(code)
 }
 
+/// The error with its causes, and its hint on further lines.
+pub fn with_hint(error: &anyhow::Error) -> String {
+    match error.downcast_ref::<Failure>().and_then(|failure| failure.hint.as_ref()) {
+        Some(hint) => format!("{error:#}\n{hint}"),
+        None => format!("{error:#}"),
+    }
+}
+
 /// Whether the reader of the output has closed the pipe.
 pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error

@@ -25,6 +25,11 @@ pub fn select(line: &[OsString], matches: Option<&ArgMatches>) {
     IS_WANTED.store(matches.map_or_else(|| mentions_json(line), selects_json), Ordering::Relaxed);
 }
 
+/// Enables the object in a process that has no command line.
+pub fn enable() {
+    IS_WANTED.store(true, Ordering::Relaxed);
+}
+
 pub fn selects_json(matches: &ArgMatches) -> bool {
     let mut commands = std::iter::successors(Some(matches), |outer| Some(outer.subcommand()?.1));
     commands.any(|command| matches!(command.try_get_one::<Format>("format"), Ok(Some(Format::Json))))

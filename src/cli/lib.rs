@@ -6,6 +6,7 @@
 
 mod advice;
 mod args;
+pub mod child;
 mod client;
 mod commands;
 mod confirm;
@@ -228,21 +229,26 @@ impl Request {
     /// Runs the command and returns the exit status: 0 for success, 1 for failure, 2 for a usage error, and
     /// for `exec` the remote command's status.
     pub fn run(self) -> ExitCode {
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(error) => return failure::report(&anyhow::Error::new(error)),
-        };
-        let result = runtime.block_on(run(self.verb, self.client));
+        run_to_exit(run(self.verb, self.client))
+    }
+}
 
-        // A thread may be blocked forever reading standard input, so do not wait for it.
-        runtime.shutdown_background();
-        match result {
-            Ok(code) => {
-                json_failure::print_exit(code);
-                code
-            }
-            Err(error) => failure::report(&error),
+/// Runs a command on a new runtime, reports its error, and returns its exit status.
+fn run_to_exit(command: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return failure::report(&anyhow::Error::new(error)),
+    };
+    let result = runtime.block_on(command);
+
+    // A thread may be blocked forever reading standard input, so do not wait for it.
+    runtime.shutdown_background();
+    match result {
+        Ok(code) => {
+            json_failure::print_exit(code);
+            code
         }
+        Err(error) => failure::report(&error),
     }
 }
 

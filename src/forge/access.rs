@@ -4,6 +4,7 @@ use super::client::{self, Client};
 use super::records::Connection;
 use crate::git::{self, DeployOptions, Destinations, Remote, Source};
 use crate::{Fault, Forge};
+use nodectl_driver::child;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::app::volume::copies::program;
@@ -75,17 +76,19 @@ impl Access {
     /// The way to deploy a commit of the branch.
     pub fn deploy_options(&self, commit: &str) -> DeployOptions {
         let Self { app, connection, .. } = self;
-        let environment = Some(&connection.environment).filter(|name| !name.is_empty());
-        let mut arguments = git::source_arguments(&connection.url, &connection.branch, &connection.directory);
-        arguments.extend(environment.map(|name| format!("--environment={name}")));
-
         let way = ConsentWay::Repository {
             program: program(app),
             app: app.app.to_string(),
             commit: commit.to_owned(),
         };
-        arguments.extend(git::consent_arguments(&connection.accepted_for(commit), &way));
-        DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: false }
+        let child = child::Options {
+            origin: Some(git::origin(&connection.url, &connection.branch, &connection.directory)),
+            environment: Some(connection.environment.clone()).filter(|name| !name.is_empty()),
+            accepted: connection.accepted_for(commit),
+            consent_way: Some(way),
+            ..Default::default()
+        };
+        DeployOptions { subdirectory: connection.directory.clone(), child, is_preview: false }
     }
 
     /// Whether the deploy of a commit has to wait for another rollout, or for a removal.

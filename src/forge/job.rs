@@ -9,6 +9,7 @@ use super::records::{ATTEMPT, Attempt, Connection, Preview, Status, Target, appr
 use crate::git::{self, DeployOptions, Fetched, LinkPolicy, Push};
 use crate::{Author, Fault, Store};
 use bytes::Bytes;
+use nodectl_driver::child;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
@@ -314,9 +315,8 @@ impl Follower {
         fetched.fetch_linked(&connection.directory, &policy).await?;
 
         // A preview's volumes start empty, and are deleted with it.
-        let arguments = vec!["--force".to_owned(), "--yes".to_owned()];
-        let options =
-            DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: true };
+        let child = child::Options { force: true, yes: true, ..Default::default() };
+        let options = DeployOptions { subdirectory: connection.directory.clone(), child, is_preview: true };
         self.roll_out(target, &app, fetched, options, attempt).await
     }
 
@@ -376,7 +376,9 @@ impl Follower {
         if met_other_rollout || lost_its_build(&state, app, &running.commit) {
             return Err(Fault::Unavailable(format!("the deploy was interrupted\n{output}")));
         }
-        let message = if matches!(error, git::Error::Refused(_)) && !output.is_empty() {
+        let message = if matches!(error, git::Error::Refused(_) | git::Error::DeployFailed { .. })
+            && !output.is_empty()
+        {
             output
         } else {
             error.to_string()

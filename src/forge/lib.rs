@@ -92,7 +92,9 @@ impl From<git::Error> for Fault {
     fn from(error: git::Error) -> Self {
         let message = error.to_string();
         match error {
-            git::Error::Denied(_) | git::Error::Refused(_) => Fault::Invalid(message),
+            git::Error::Denied(_) | git::Error::Refused(_) | git::Error::DeployFailed { .. } => {
+                Fault::Invalid(message)
+            }
             git::Error::Busy(_) | git::Error::GitMissing => Fault::Conflict(message),
             git::Error::Io(cause) => Fault::Internal(format!("could not run git: {cause}")),
         }

@@ -150,7 +150,7 @@ fn refusal(error: git::Error) -> Refusal {
     let status = match error {
         git::Error::Busy(_) => StatusCode::CONFLICT,
         git::Error::Denied(_) => StatusCode::FORBIDDEN,
-        git::Error::Refused(_) => StatusCode::BAD_REQUEST,
+        git::Error::Refused(_) | git::Error::DeployFailed { .. } => StatusCode::BAD_REQUEST,
         git::Error::GitMissing | git::Error::Io(_) => StatusCode::INTERNAL_SERVER_ERROR,
     };
     (status, error.to_string())

@@ -8,7 +8,7 @@ mod selection;
 #[cfg(test)]
 mod tests;
 
-pub use selection::{Selection, cluster_name, select, with_client};
+pub use selection::{Selection, cluster_name, select, select_tenant, with_client};
 
 use crate::words::{command_name, starts_with_any};
 use regex::Regex;

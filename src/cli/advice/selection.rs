@@ -7,8 +7,6 @@ use crate::client::login::LOCAL;
 use std::ffi::OsString;
 use std::sync::OnceLock;
 
-/// The name under which a server runs the CLI for a push or a template. Its socket lasts only for that deploy.
-const SERVER_PROGRAM: &str = "/proc/self/exe";
 /// Their messages are about all tenants, and name each tenant except the default one.
 const CLUSTER_COMMANDS: &[&str] =
     &["node", "cluster show", "cluster rebalance", "cluster simulate", "cluster upgrade"];
@@ -40,7 +38,7 @@ struct Caller {
 ///
 /// Variables count like flags, because they may have been set for this one command.
 pub fn select(line: &[OsString], client: &Client) {
-    let Some((program, words)) = line.split_first() else { return };
+    let Some((_, words)) = line.split_first() else { return };
     let name = current_name(words);
     if starts_with_any(&name, WITHOUT_OPTIONS) {
         return;
@@ -49,13 +47,11 @@ pub fn select(line: &[OsString], client: &Client) {
     let is_flag =
         |option: &str| words.iter().any(|it| it.to_string_lossy().split('=').next() == Some(option));
     let mut selection = Selection::of(client);
-    if let Some(socket) = client.given_address().and_then(|it| it.strip_prefix("unix://")) {
-        if program == SERVER_PROGRAM {
-            selection.address = None;
-            selection.tenant.take_if(|tenant| tenant == "default");
-        } else if !is_flag("--addr") && !has_other_cluster(client, socket) {
-            selection.address = None;
-        }
+    if let Some(socket) = client.given_address().and_then(|it| it.strip_prefix("unix://"))
+        && !is_flag("--addr")
+        && !has_other_cluster(client, socket)
+    {
+        selection.address = None;
     }
     let is_cluster_wide = starts_with_any(&name, CLUSTER_COMMANDS);
     // A pasted command would otherwise take the tenant of the variable or the login for the default one.
@@ -63,6 +59,13 @@ pub fn select(line: &[OsString], client: &Client) {
         selection.tenant = Some("default".to_owned());
     }
     CALLER.get_or_init(|| Caller { client: client.clone(), selection, is_cluster_wide });
+}
+
+/// Records the client of a server's child process. Its socket lasts only for that deploy, so advice leaves it out.
+pub fn select_tenant(client: &Client) {
+    let tenant = client.given_tenant().filter(|tenant| *tenant != "default").map(str::to_owned);
+    let selection = Selection { tenant, ..Selection::default() };
+    CALLER.get_or_init(|| Caller { client: client.clone(), selection, is_cluster_wide: false });
 }
 
 /// Runs work that acts on another cluster or tenant than the command line selects.

@@ -8,6 +8,7 @@ pub(super) mod units;
 
 use crate::advice;
 use clap::{Args, ValueEnum};
+use nodectl_driver::child::Event;
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
 use unicode_width::UnicodeWidthStr;
@@ -216,8 +217,12 @@ pub fn print_warnings(warnings: &[String]) {
     }
 }
 
-/// A line on standard error, whatever the format.
+/// A line on standard error, whatever the format. A server's child process also reports a warning as an event.
 pub fn say(tone: Tone, text: &str) {
+    if tone == Tone::Warn {
+        _ = crate::child::report(Event::Warning(text.to_owned()));
+    }
+
     let mut stderr = io::stderr().lock();
     let paint = Paint::for_stream(stderr.is_terminal());
     _ = writeln!(stderr, "{}", paint.paint(tone, &advice::qualify(text)));

@@ -6,8 +6,9 @@ use super::tree::Tree;
 use super::{Error, LinkPolicy, Push, Selection, Source, hook, lfs, linked, scope};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use nodectl_driver::child::{self, EventFile, Report};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -23,8 +24,7 @@ const LINKED_TIMEOUT: Duration = Duration::from_mins(30);
 pub struct DeployOptions {
     /// Empty for the repository's root.
     pub subdirectory: String,
-    /// Further arguments for `nodectl deploy`.
-    pub arguments: Vec<String>,
+    pub child: child::Options,
     /// Selects `[environment.preview]`, if the manifest has it.
     pub is_preview: bool,
 }
@@ -47,7 +47,7 @@ impl Repository {
         policy: LinkPolicy,
         options: DeployOptions,
         output: mpsc::Sender<Bytes>,
-    ) -> Result<(), Error> {
+    ) -> Result<Report, Error> {
         let remote = &source.remote;
         let _ = output.send(format!("fetching {} of {}\n", remote.reference, remote.url).into()).await;
         let fetched = self.fetch(source).await?;
@@ -119,11 +119,11 @@ impl Fetched {
         push: Push,
         options: DeployOptions,
         output: mpsc::Sender<Bytes>,
-    ) -> Result<(), Error> {
+    ) -> Result<Report, Error> {
         let (home, scratch) = (&self.repository.path, self.scratch.path());
         let revoked = (push.serve)(bind_socket(scratch)?);
 
-        let arguments = serde_json::to_string(&options.arguments).map_err(io::Error::other)?;
+        let child_options = serde_json::to_string(&options.child).map_err(io::Error::other)?;
         let mut deploy = Command::new(home.join("hooks").join(hook::NAME));
         deploy.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         deploy.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", home).env("GIT_DIR", &self.tree.git_dir);
@@ -132,11 +132,11 @@ impl Fetched {
             .env(hook::TENANT_VARIABLE, push.app.tenant.as_str())
             .env(hook::APP_VARIABLE, push.app.app.as_str());
         deploy.env(hook::SCRATCH_VARIABLE, scratch).env(hook::DIRECTORY_VARIABLE, &options.subdirectory);
-        deploy.env(hook::ARGUMENTS_VARIABLE, arguments);
+        deploy.env(hook::OPTIONS_VARIABLE, child_options);
         deploy.envs(options.is_preview.then_some((hook::PREVIEW_VARIABLE, "1")));
 
         let result = tokio::select! {
-            result = tokio::time::timeout(PUSH_TIMEOUT, run_hook(deploy, &output)) => {
+            result = tokio::time::timeout(PUSH_TIMEOUT, run_hook(deploy, scratch, &output)) => {
                 result.unwrap_or_else(|_| Err(Error::Refused("the deploy took more than 2 hours".into())))
             }
             () = revoked => Err(Error::Denied("your access was revoked during the deploy".into())),
@@ -149,7 +149,11 @@ impl Fetched {
 }
 
 /// Tells the hook that the fetched commit was pushed to `main`.
-async fn run_hook(mut command: Command, output: &mpsc::Sender<Bytes>) -> Result<(), Error> {
+async fn run_hook(
+    mut command: Command,
+    scratch: &Path,
+    output: &mpsc::Sender<Bytes>,
+) -> Result<Report, Error> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
     let mut group = ProcessGroup(command.spawn()?);
     let mut stdin = group.0.stdin.take().expect("it is piped");
@@ -162,9 +166,7 @@ async fn run_hook(mut command: Command, output: &mpsc::Sender<Bytes>) -> Result<
         let _ = output.send(chunk?).await;
     }
 
-    if group.0.wait().await?.success() {
-        Ok(())
-    } else {
-        Err(Error::Refused("the deploy failed; its output has the cause".into()))
-    }
+    let status = group.0.wait().await?;
+    let report = EventFile::in_directory(scratch).read()?;
+    if status.success() { Ok(report) } else { Err(Error::DeployFailed { cause: report.failure }) }
 }

@@ -1,27 +1,28 @@
-//! This binary as git's pre-receive hook: checks out the pushed commit and runs `nodectl deploy` on
+//! This binary as git's pre-receive hook: checks out the pushed commit, and has a [`child`] deploy
 //! it. Git relays the output to the client, and rejects the push if the hook fails.
 
 use super::checkout::Checkout;
 use super::linked::Linked;
 use super::protocol::PUSHED_PREFIX;
-use super::{Error, Selection, consent_arguments, scope};
+use super::{Error, Selection, scope};
+use nodectl_driver::child::{self, Event, EventFile, Part};
 use nodectl_model::finding::ConsentWay;
 use nodectl_project::dockerfile::is_dockerfile;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
 use std::ffi::OsStr;
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 
 pub(super) const NAME: &str = "pre-receive";
 pub(super) const APP_VARIABLE: &str = "NODECTL_GIT_APP";
 pub(super) const TENANT_VARIABLE: &str = "NODECTL_TENANT";
 /// The directory of the repository to deploy; empty for its root.
 pub(super) const DIRECTORY_VARIABLE: &str = "NODECTL_GIT_DIRECTORY";
-/// Further arguments for `deploy`, as a JSON list. Unset in a push.
-pub(super) const ARGUMENTS_VARIABLE: &str = "NODECTL_GIT_ARGUMENTS";
+/// The [`child::Options`], as JSON. Unset in a push.
+pub(super) const OPTIONS_VARIABLE: &str = "NODECTL_GIT_OPTIONS";
 /// Set if the commit is deployed as a preview.
 pub(super) const PREVIEW_VARIABLE: &str = "NODECTL_GIT_PREVIEW";
 /// A private directory, which the node deletes afterwards.
@@ -43,6 +44,10 @@ pub fn main() -> ExitCode {
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("error: {error}");
+            if let Some(scratch) = std::env::var_os(SCRATCH_VARIABLE) {
+                // Without the event, the server still reports a failure.
+                let _ = EventFile::in_directory(Path::new(&scratch)).append(Event::Failed(error.to_string()));
+            }
             ExitCode::FAILURE
         }
     }
@@ -66,55 +71,63 @@ fn run() -> Result<bool, Error> {
         root = source_directory(&root, directory)?;
     }
 
-    let mut deploy = Command::new("/proc/self/exe");
-    deploy
-        .args(["deploy", "--remove-deleted-services", "--revision", &commit])
-        .current_dir(&root)
-        .stdin(Stdio::null());
-    deploy.arg(format!("--commit-subject={:.200}", subject_of(&commit)?));
-    deploy.arg(format!("--commit-dir={}", selection.directory()));
-    match selection {
-        Selection::Project(file) | Selection::File(file) if !confine(&root, file)?.is_file() => {
-            return Err(Error::Refused(format!("the commit has no file {file:?} to deploy")));
-        }
-        Selection::Project(file) => deploy.arg(format!("--file={file}")),
-        Selection::File(file) if !is_preview => {
-            deploy.args([".", "--detect-project", &format!("--choose={file}")])
-        }
-        // A preview has the settings of its app, and may add no database or secret.
-        Selection::File(file) if is_dockerfile(file) => deploy.args([".", &format!("--choose={file}")]),
-        Selection::Directory(_) if !is_preview => deploy.args([".", "--detect-project"]),
-        Selection::Directory(_) | Selection::App(_) | Selection::File(_) => deploy.arg("."),
-    };
-    deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
-    deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
-    deploy.env(nodectl_project::source::ROOT_VARIABLE, Checkout::root_in(&scratch)?);
-    deploy.args(warnings.iter().map(|warning| format!("--source-warning={warning}")));
+    let part = part_of(selection, is_preview, &root)?;
 
-    match std::env::var(ARGUMENTS_VARIABLE) {
-        Ok(json) => deploy.args(serde_json::from_str::<Vec<String>>(&json).map_err(io::Error::other)?),
-        Err(_) => deploy.args(consent_of_push(&commit)),
+    let mut options = match std::env::var(OPTIONS_VARIABLE) {
+        Ok(json) => serde_json::from_str(&json).map_err(io::Error::other)?,
+        Err(_) => options_of_push(&commit),
     };
-
     if root.join(MANIFEST).symlink_metadata().is_ok() && !matches!(selection, Selection::Project(_)) {
         let environments = adapt_manifest(&root, &app)?;
         if is_preview && environments.contains_key("preview") {
-            deploy.arg("--environment=preview");
+            options.environment = Some("preview".to_owned());
         }
     }
-    // An environment may name another app than the top level does.
-    deploy.args(["--name", &app]);
 
-    Ok(deploy.status()?.success())
+    let source = child::Source::Commit(child::Commit {
+        name: app,
+        subject: format!("{:.200}", subject_of(&commit)?),
+        id: commit,
+        directory: selection.directory().to_owned(),
+        part,
+        may_be_project: !is_preview && matches!(selection, Selection::Directory(_) | Selection::File(_)),
+        warnings,
+    });
+    let address = variable("NODECTL_ADDR")?;
+    let tenant = variable(TENANT_VARIABLE)?;
+    Ok(run_child(&child::Request { address, tenant, scratch, source, options }, &root)?)
 }
 
-/// The arguments of `deploy` for the options of `git push -o`. Others than `yes` may be meant for a forge.
-fn consent_of_push(commit: &str) -> Vec<String> {
-    let mut options = (0..).map_while(|index| std::env::var_os(format!("GIT_PUSH_OPTION_{index}")));
-    if options.any(|option| option == "yes" || option == "--yes") {
-        return vec!["--yes".to_owned()];
+fn part_of(selection: Selection<'_>, is_preview: bool, root: &Path) -> Result<Part, Error> {
+    match selection {
+        Selection::Project(file) | Selection::File(file) if !confine(root, file)?.is_file() => {
+            Err(Error::Refused(format!("the commit has no file {file:?} to deploy")))
+        }
+        Selection::Project(file) => Ok(Part::ComposeFile(file.to_owned())),
+        // A preview has the settings of its app, and may add no database or secret.
+        Selection::File(file) if !is_preview || is_dockerfile(file) => Ok(Part::File(file.to_owned())),
+        Selection::Directory(_) | Selection::App(_) | Selection::File(_) => Ok(Part::Directory),
     }
-    consent_arguments(&[], &ConsentWay::Push { commit: commit.to_owned() })
+}
+
+/// Reads the options of `git push -o`. Others than `yes` may be meant for a forge.
+fn options_of_push(commit: &str) -> child::Options {
+    let mut options = (0..).map_while(|index| std::env::var_os(format!("GIT_PUSH_OPTION_{index}")));
+    child::Options {
+        yes: options.any(|option| option == "yes" || option == "--yes"),
+        consent_way: Some(ConsentWay::Push { commit: commit.to_owned() }),
+        ..Default::default()
+    }
+}
+
+/// Returns whether the deploy of `directory` succeeded.
+fn run_child(request: &child::Request, directory: &Path) -> io::Result<bool> {
+    let mut command = child::command(directory);
+    command.env(nodectl_project::source::ROOT_VARIABLE, Checkout::root_in(&request.scratch)?);
+
+    let mut process = command.spawn()?;
+    process.stdin.take().expect("it is piped").write_all(&request.encode()?)?;
+    Ok(process.wait()?.success())
 }
 
 /// Picks the object to deploy from git's `OLD NEW REF` lines. Tags and other branches may come along.

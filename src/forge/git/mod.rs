@@ -1,7 +1,7 @@
 //! Deploys by `git push`, using the host's `git`.
 //!
 //! ```text
-//! ssh.rs, or HTTPS in `api` ─► receive.rs ─► git receive-pack ─► hook.rs ─► nodectl deploy
+//! ssh.rs, or HTTPS in `api` ─► receive.rs ─► git receive-pack ─► hook.rs ─► driver::child
 //!   authenticate        one per app                       its exit status accepts or rejects the push
 //! ```
 //!
@@ -34,8 +34,8 @@ pub use relay::Destinations;
 pub use remote::Remote;
 pub use source::Source;
 
+use nodectl_driver::child::Origin;
 use nodectl_model::ClusterState;
-use nodectl_model::finding::ConsentWay;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 
 /// Open on every node while at least one SSH key is registered.
@@ -52,6 +52,11 @@ pub enum Error {
     Denied(String),
     #[error("{0}")]
     Refused(String),
+    #[error("the deploy failed; its output has the cause")]
+    DeployFailed {
+        /// For a caller who does not see that output.
+        cause: Option<String>,
+    },
     #[error("could not receive the push: {0}")]
     Io(#[from] std::io::Error),
 }
@@ -84,24 +89,13 @@ pub fn subdirectory_of(text: &str) -> Result<String, Error> {
     Ok(names.join("/"))
 }
 
-/// The arguments with which `nodectl deploy` has the app remember a repository that this server fetched.
-pub fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<String> {
+/// The record with which an app remembers a repository that this server fetched.
+pub fn origin(url: &str, reference: &str, directory: &str) -> Origin {
     let directory = match Selection::of(directory) {
         Selection::File(path) => path,
         selection => selection.directory(),
     };
-    vec![
-        format!("--source-url={url}"),
-        format!("--source-ref={reference}"),
-        format!("--source-dir={directory}"),
-    ]
-}
-
-/// The arguments of `nodectl deploy` that accept these findings, and have it advise `way` for any other.
-pub fn consent_arguments(accepted: &[String], way: &ConsentWay) -> Vec<String> {
-    let way = serde_json::to_string(way).expect("it has only text");
-    let accepted = accepted.iter().map(|id| format!("--accept={id}"));
-    accepted.chain([format!("--consent-way={way}")]).collect()
+    Origin { url: url.to_owned(), reference: reference.to_owned(), directory: directory.to_owned() }
 }
 
 /// The part of a repository to deploy. A path that ends in a file settles whether that is an app or a project.

@@ -213,8 +213,9 @@ fn cancelling_a_build_spares_another_deploy_of_the_app() {
             let build = scope.spawn(|| curl.post("/ui/do/plan?from=repository&allow_http=on", &form));
             let page = wait_for_text("/ui/builds/", || curl.get("/ui/apps").body);
             let id = &page.split_once("/ui/builds/").unwrap().1[..12];
-            let source = format!("--source-url={repository}");
-            node.ok(&["deploy", "--image", "base:1", "-a", "deaf", "--port", "80", "--detach", &source]);
+            let image = json!({"image": "base:1", "app": "deaf", "port": 80});
+            let other = json!({"image": image, "checkout": {"url": repository}});
+            api(&node).post("/api/v1/Apps/Deploy", &other.to_string()).expect(200, "deaf");
 
             // The same user started both, so the other deploy must not be one of the last moment.
             let enough = refusals(id) + 3;
@@ -229,7 +230,10 @@ fn cancelling_a_build_spares_another_deploy_of_the_app() {
 }
 
 pub fn dashboard(node: &Node) -> Curl {
+    api(node).header("Origin: https://localhost")
+}
+
+fn api(node: &Node) -> Curl {
     let socket = node.data.join("api.sock");
-    let curl = Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()]);
-    curl.header("Origin: https://localhost")
+    Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()])
 }

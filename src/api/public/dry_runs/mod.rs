@@ -107,7 +107,7 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::volumes::REMOVE.name,
 ];
 
-/// Their deploys run the CLI, which cannot work on a copy. It makes the dry run of its own request instead.
+/// Their deploys run in a child process, which cannot work on a copy. It makes the dry run of its own request instead.
 const CLI_METHODS: [&str; 3] =
     [rpc::git_deploys::DEPLOY.name, rpc::projects::DEPLOY.name, rpc::repositories::CONNECT_APP.name];
 

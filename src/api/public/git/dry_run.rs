@@ -1,4 +1,4 @@
-//! The dry run of a repository's deploy: fetches the commit, and runs its `nodectl deploy` as far as the request to the
+//! The dry run of a repository's deploy: fetches the commit, and runs its deploy as far as the request to the
 //! leader. No build runs, so its image appears as "not built".
 
 use super::fetch::app_of;
@@ -6,7 +6,7 @@ use super::gate::PushGate;
 use crate::git::{self, DeployOptions, Source};
 use crate::public::forge::Planned;
 use crate::{Fault, auth};
-use bytes::Bytes;
+use nodectl_driver::child::Mode;
 use nodectl_forge::access::Access;
 use nodectl_forge::records::Connection;
 use nodectl_model::ClusterState;
@@ -15,14 +15,11 @@ use nodectl_proto::v1;
 use prost::Message;
 use tokio::sync::mpsc;
 
-/// Enough for the error of a deploy.
-const OUTPUT_BYTES_MAX: usize = 16 << 10;
-
 impl PushGate {
     pub(crate) async fn try_fetch(&self, request: &v1::DeployRepositoryRequest) -> Result<v1::DryRun, Fault> {
         let app = app_of(request)?;
         let (source, options) = self.plan_fetch(&app, request)?;
-        self.try_commit(app, source, options).await
+        self.try_commit(app, source, options, false).await
     }
 
     /// The connection, and the deploy of its branch that the leader then makes.
@@ -46,10 +43,9 @@ impl PushGate {
                 }
                 None => effects.push(format!("Nothing is deployed until {branch} has a commit.")),
                 Some(commit) => {
-                    let mut options = access.deploy_options(&commit);
-                    options.arguments.extend(is_busy.then(|| "--after-rollouts".to_owned()));
+                    let options = access.deploy_options(&commit);
                     let source = access.source(&state, &commit)?;
-                    match Box::pin(self.try_commit(access.app.clone(), source, options)).await {
+                    match Box::pin(self.try_commit(access.app.clone(), source, options, is_busy)).await {
                         Ok(of_commit) => dry_run = of_commit,
                         Err(fault) if is_redeploy && !is_busy => return Err(fault),
                         // The call still connects, and the obstacle may end with the rollout.
@@ -71,11 +67,13 @@ impl PushGate {
         Ok(dry_run)
     }
 
+    /// With `after_rollouts`, the deploy will wait for the rollouts in progress.
     async fn try_commit(
         &self,
         app: AppKey,
         source: Source,
         mut options: DeployOptions,
+        after_rollouts: bool,
     ) -> Result<v1::DryRun, Fault> {
         let (Some(call), Some(receiver)) = (auth::current(), self.api.host.git()) else {
             return Err(Fault::Conflict("this server cannot fetch repositories".into()));
@@ -85,16 +83,15 @@ impl PushGate {
         // A directory of its own, because its lock would refuse a push.
         let repository = receiver.open(&push.app, &format!("{}.plan", push.directory)).await?;
 
-        let internal = |error: std::io::Error| Fault::Internal(format!("could not plan the deploy: {error}"));
-        let file = tempfile::NamedTempFile::new().map_err(internal)?;
-        options.arguments.push(format!("--dry-run-to={}", file.path().display()));
-        let (output, chunks) = mpsc::channel(16);
-        let deploy = Box::pin(repository.fetch_and_deploy(push, source, policy, options, output));
-        let (result, cause) = tokio::join!(deploy, read_error(chunks));
-        result.map_err(|error| cause.map_or(error.into(), Fault::Conflict))?;
-
-        let lines = tokio::fs::read_to_string(file.path()).await.map_err(internal)?;
-        merge(&lines).ok_or_else(|| Fault::Internal("the deploy wrote no dry run".into()))
+        options.child.mode = Mode::DryRun { after_rollouts };
+        let (unread_output, _) = mpsc::channel(1);
+        match Box::pin(repository.fetch_and_deploy(push, source, policy, options, unread_output)).await {
+            Ok(report) => {
+                report.into_dry_run().ok_or_else(|| Fault::Internal("the deploy reported no dry run".into()))
+            }
+            Err(git::Error::DeployFailed { cause: Some(cause) }) => Err(Fault::Conflict(cause)),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 
@@ -128,36 +125,4 @@ fn describe_connection(state: &ClusterState, planned: &Planned) -> Vec<String> {
     effects
         .extend(waits.iter().filter(|(applies, _)| *applies).map(|(_, reason)| format!("Waits {reason}.")));
     effects
-}
-
-async fn read_error(mut chunks: mpsc::Receiver<Bytes>) -> Option<String> {
-    let mut tail = Vec::new();
-    while let Some(chunk) = chunks.recv().await {
-        tail.extend_from_slice(&chunk);
-        tail.drain(..tail.len().saturating_sub(OUTPUT_BYTES_MAX));
-    }
-    String::from_utf8_lossy(&tail).rsplit_once("error: ").map(|(_, cause)| cause.trim().to_owned())
-}
-
-/// Each line is the encoded dry run of one app or project, in hex. Its effects name the commit.
-fn merge(lines: &str) -> Option<v1::DryRun> {
-    let mut merged = v1::DryRun::default();
-    let mut warnings = Vec::new();
-    let mut hasher = blake3::Hasher::new();
-    for line in lines.lines() {
-        let part = v1::DryRun::decode(hex::decode(line).ok()?.as_slice()).ok()?;
-        hasher.update(part.fingerprint.as_bytes());
-        merged.apps.extend(part.apps);
-        for effect in part.effects {
-            let list = if effect.starts_with("warning: ") { &mut warnings } else { &mut merged.effects };
-            if !list.contains(&effect) {
-                list.push(effect);
-            }
-        }
-    }
-
-    hasher.update(merged.effects.concat().as_bytes());
-    merged.fingerprint = hasher.finalize().to_hex().to_string();
-    merged.effects.extend(warnings);
-    (!lines.is_empty()).then_some(merged)
 }

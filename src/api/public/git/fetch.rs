@@ -6,9 +6,11 @@ use crate::{Fault, auth};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use nodectl_base::background;
+use nodectl_driver::child;
 use nodectl_model::finding::ConsentWay;
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_proto::v1::{self, git_deploys_server::GitDeploys};
+use std::num::NonZeroU16;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -51,7 +53,7 @@ impl GitDeploys for PushGate {
             ReceiverStream::new(chunks).map(|data| Ok::<_, Status>(v1::DeployRepositoryOutput { data }));
         let failure = futures_util::stream::once(outcome).filter_map(|outcome| {
             std::future::ready(match outcome {
-                Ok(Ok(())) => None,
+                Ok(Ok(_)) => None,
                 Ok(Err(error)) => Some(Err(status_of(error))),
                 Err(_) => Some(Err(Status::unavailable("the server is stopping"))),
             })
@@ -83,23 +85,32 @@ impl PushGate {
         }
         let subdirectory = git::subdirectory_of(&request.directory)?;
 
-        let mut arguments = git::source_arguments(&remote.url, &request.reference, &subdirectory);
-        arguments.extend(request.port.iter().map(|port| format!("--port={port}")));
-        arguments.extend(request.env.iter().map(|(name, value)| format!("--env={name}={value}")));
-        arguments.extend(git::consent_arguments(&request.accepted(), &ConsentWay::Form));
+        let child = child::Options {
+            origin: Some(git::origin(&remote.url, &request.reference, &subdirectory)),
+            port: request.port.map(checked_port).transpose()?,
+            env: request.env.clone(),
+            accepted: request.accepted(),
+            consent_way: Some(ConsentWay::Form),
+            ..Default::default()
+        };
 
         let exempt = auth::is_administrator().then(|| (remote.host.clone(), remote.port));
         let destinations =
             Destinations::new(&self.api.store.view().state, &app.tenant, Vec::from_iter(exempt));
-        Ok((Source::new(remote, destinations), DeployOptions { subdirectory, arguments, is_preview: false }))
+        Ok((Source::new(remote, destinations), DeployOptions { subdirectory, child, is_preview: false }))
     }
+}
+
+fn checked_port(port: u32) -> Result<NonZeroU16, Error> {
+    let checked = u16::try_from(port).ok().and_then(NonZeroU16::new);
+    checked.ok_or_else(|| Error::Refused(format!("invalid port {port}: use 1 to 65535")))
 }
 
 fn status_of(error: Error) -> Status {
     let message = error.to_string();
     match error {
         Error::Denied(_) => Status::permission_denied(message),
-        Error::Refused(_) => Status::invalid_argument(message),
+        Error::Refused(_) | Error::DeployFailed { .. } => Status::invalid_argument(message),
         Error::Busy(_) | Error::GitMissing => Status::failed_precondition(message),
         Error::Io(cause) => Status::internal(format!("could not deploy the repository: {cause}")),
     }

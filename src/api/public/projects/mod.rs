@@ -101,10 +101,9 @@ impl PushGate {
     /// Runs the deploy as far as its request to the leader, and returns the dry run of that.
     pub(crate) async fn dry_run(&self, message: &v1::DeployProjectRequest) -> Result<v1::DryRun, Fault> {
         let message = v1::DeployProjectRequest { dry_run: false, json: false, ..message.clone() };
-        let Prepared { key, mut request, .. } = self.prepare(&message).await?;
-        request.is_dry_run = true;
+        let Prepared { key, request, .. } = self.prepare(&message).await?;
         let _slot = run::Slot::take(&key, run::Purpose::DryRun)?;
-        run::dry_run(self.push_as_caller(&key)?, &run::arguments(&message), &to_json(&request)?).await
+        run::dry_run(self.push_as_caller(&key)?, request, &message).await
     }
 
     async fn prepare(&self, message: &v1::DeployProjectRequest) -> Result<Prepared, Fault> {
@@ -130,7 +129,9 @@ impl Api {
             let id = earlier.id;
             let data =
                 format!("waiting for operation {id}, an earlier deploy of {}\n", prepared.key.app).into();
-            let _ = output.send(Ok(v1::DeployProjectOutput { data, is_diagnostic: true })).await;
+            let _ = output
+                .send(Ok(v1::DeployProjectOutput { data, is_diagnostic: true, warnings: Vec::new() }))
+                .await;
             while self.view(false).await?.state.operation(&id).is_some_and(|it| it.is_advancing()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -144,7 +145,7 @@ impl Api {
             request.read_at_index = self.view(false).await?.state.index;
         }
         drop(state);
-        run::deploy(push, &run::arguments(message), &to_json(&request)?, output).await
+        run::deploy(push, request, message, output).await
     }
 }
 

@@ -73,8 +73,6 @@ impl Api {
             keeps_stopped: wanted.is_empty() && !is_update,
             keeps_digests: !is_update && !message.pull,
             moves_all_tags: message.update,
-            accepted_findings: message.accepted(),
-            is_dry_run: false,
         };
 
         let is_running = !running.is_empty();

@@ -1,12 +1,13 @@
-//! Runs `nodectl deploy` on a project for a client, as the hook of a push does on a commit: in a process of its own,
-//! with no environment, and with the client's rights through a private socket.
+//! Deploys a project for a client, as the hook of a push does a commit: in a [`child`] process, with
+//! the client's rights through a private socket.
 
 use crate::Fault;
 use crate::git::Push;
 use futures_util::{StreamExt, TryStreamExt};
+use nodectl_driver::child::{self, EventFile, Mode, Report};
 use nodectl_model::ids::AppKey;
+use nodectl_project::compose::template;
 use nodectl_proto::v1;
-use prost::Message;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
@@ -35,7 +36,7 @@ pub enum Purpose {
     DryRun,
 }
 
-/// The right to run the CLI for a project on this server.
+/// The right to run a child process for a project on this server.
 pub struct Slot((AppKey, Purpose));
 
 impl Slot {
@@ -76,88 +77,111 @@ fn running() -> MutexGuard<'static, Vec<(AppKey, Purpose)>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub fn arguments(request: &v1::DeployProjectRequest) -> Vec<&'static str> {
-    let is_real = !request.dry_run;
-    let flags = [
-        (if is_real { "deploy" } else { "plan" }, true),
-        ("--project-from-stdin", true),
-        ("--output=json", request.json),
-        ("--pull", request.pull),
-        ("--reset-scale", request.reset_scale),
-        ("--discard-edits", request.discard_edits),
-        ("--yes", is_real && request.yes),
-        ("--force", is_real && request.force),
-        ("--detach", is_real && request.detach),
-        ("--remove-orphans", is_real && request.remove_orphans),
-    ];
-    flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect()
+/// Runs the deploy or the plan that `message` asks for. Sends its output to `output`, and then its warnings.
+pub async fn deploy(
+    push: Push,
+    project: template::Request,
+    message: &v1::DeployProjectRequest,
+    output: &Output,
+) -> Result<(), Fault> {
+    let failed = failure_without_cause(&push);
+    let mode = if message.dry_run { Mode::Plan } else { Mode::Deploy };
+    let ended = run_child(push, project, options(message, mode), output).await?;
+
+    let warnings = ended.report.warnings;
+    if !warnings.is_empty() {
+        let _ = output.send(Ok(v1::DeployProjectOutput { warnings, ..Default::default() })).await;
+    }
+    if ended.has_succeeded { Ok(()) } else { Err(failed) }
 }
 
-/// `input` is a `template::Request` as JSON. It has the seed of the passwords, so it is no argument.
-pub async fn deploy(push: Push, arguments: &[&str], input: &[u8], output: &Output) -> Result<(), Fault> {
+/// Runs the deploy as far as its request to the leader, and returns the dry run of that.
+pub async fn dry_run(
+    push: Push,
+    project: template::Request,
+    message: &v1::DeployProjectRequest,
+) -> Result<v1::DryRun, Fault> {
+    let failed = failure_without_cause(&push);
+    let options = options(message, Mode::DryRun { after_rollouts: false });
+    let (unread_output, _) = mpsc::channel(1);
+    let ended = run_child(push, project, options, &unread_output).await?;
+
+    if !ended.has_succeeded {
+        return Err(ended.report.failure.map_or(failed, Fault::Conflict));
+    }
+    ended.report.into_dry_run().ok_or_else(|| Fault::Internal("the deploy reported no dry run".into()))
+}
+
+fn failure_without_cause(push: &Push) -> Fault {
+    Fault::Conflict(format!("the deploy of {} failed; its output has the cause", push.app.app))
+}
+
+fn options(message: &v1::DeployProjectRequest, mode: Mode) -> child::Options {
+    child::Options {
+        mode,
+        yes: message.yes,
+        accepted: message.accepted(),
+        force: message.force,
+        detach: message.detach,
+        pull: message.pull,
+        reset_scale: message.reset_scale,
+        discard_edits: message.discard_edits,
+        remove_orphans: message.remove_orphans,
+        prints_json: message.json,
+        ..Default::default()
+    }
+}
+
+struct Ended {
+    has_succeeded: bool,
+    report: Report,
+}
+
+async fn run_child(
+    push: Push,
+    project: template::Request,
+    options: child::Options,
+    output: &Output,
+) -> Result<Ended, Fault> {
     let internal = |error: io::Error| Fault::Internal(format!("could not run the deploy: {error}"));
     let private = std::fs::Permissions::from_mode(0o700);
     let scratch = tempfile::Builder::new().permissions(private).tempdir().map_err(internal)?;
     let socket = scratch.path().join("api.sock");
     let revoked = (push.serve)(UnixListener::bind(&socket).map_err(internal)?);
 
-    let mut command = Command::new("/proc/self/exe");
-    command.args(arguments).current_dir(scratch.path()).env_clear().env("TMPDIR", scratch.path());
-    command
-        .env("NODECTL_ADDR", format!("unix://{}", socket.display()))
-        .env("NODECTL_TENANT", push.app.tenant.as_str());
-    tokio::select! {
-        ended = tokio::time::timeout(TIMEOUT, relay(command, input, output)) => match ended {
-            Ok(Ok(true)) => Ok(()),
-            Ok(Ok(false)) => Err(Fault::Conflict(format!("the deploy of {} failed; its output has the cause", push.app.app))),
-            Ok(Err(error)) => Err(internal(error)),
-            Err(_) => Err(Fault::Conflict("the deploy took more than 2 hours".into())),
-        },
-        () = revoked => Err(Fault::Denied("your access was revoked during the deploy".into())),
-    }
-}
-
-/// As [`deploy`], for an `input` with `is_dry_run`. The command's last line is then the encoded dry run, in hex.
-pub async fn dry_run(push: Push, arguments: &[&str], input: &[u8]) -> Result<v1::DryRun, Fault> {
-    let (output, mut chunks): (Output, _) = mpsc::channel(16);
-    let command = async move { deploy(push, arguments, input, &output).await };
-    let mut stdout = Vec::new();
-    let mut stderr = Vec::new();
-    let read = async {
-        while let Some(Ok(chunk)) = chunks.recv().await {
-            let stream = if chunk.is_diagnostic { &mut stderr } else { &mut stdout };
-            stream.extend_from_slice(&chunk.data);
-        }
+    let request = child::Request {
+        address: format!("unix://{}", socket.display()),
+        tenant: push.app.tenant.to_string(),
+        scratch: scratch.path().to_owned(),
+        source: child::Source::Project(Box::new(project)),
+        options,
     };
-    let (result, ()) = tokio::join!(command, read);
+    let input = request.encode().map_err(internal)?;
+    let mut command = Command::from(child::command(scratch.path()));
+    command.env("TMPDIR", scratch.path());
 
-    let stderr = String::from_utf8_lossy(&stderr);
-    if let Err(fault) = result {
-        let cause = stderr.rsplit_once("error: ").map(|(_, cause)| Fault::Conflict(cause.trim().to_owned()));
-        return Err(cause.unwrap_or(fault));
-    }
-
-    let encoded = String::from_utf8_lossy(&stdout).lines().last().and_then(|line| hex::decode(line).ok());
-    let dry_run = encoded.and_then(|encoded| v1::DryRun::decode(encoded.as_slice()).ok());
-    let mut dry_run = dry_run.ok_or_else(|| Fault::Internal("the deploy printed no dry run".into()))?;
-    for warning in stderr.lines().filter(|line| line.starts_with("warning: ")) {
-        if dry_run.effects.iter().all(|effect| effect != warning) {
-            dry_run.effects.push(warning.to_owned());
-        }
-    }
-    Ok(dry_run)
+    let has_succeeded = tokio::select! {
+        ended = tokio::time::timeout(TIMEOUT, relay(command, &input, output)) => match ended {
+            Ok(result) => result.map_err(internal)?,
+            Err(_) => return Err(Fault::Conflict("the deploy took more than 2 hours".into())),
+        },
+        () = revoked => return Err(Fault::Denied("your access was revoked during the deploy".into())),
+    };
+    let report = EventFile::in_directory(scratch.path()).read().map_err(internal)?;
+    Ok(Ended { has_succeeded, report })
 }
 
 /// Returns whether the command succeeded. It goes on when nobody reads `output`.
 async fn relay(mut command: Command, input: &[u8], output: &Output) -> io::Result<bool> {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.process_group(0).kill_on_drop(true).spawn()?;
     child.stdin.take().expect("it is piped").write_all(input).await?;
 
     let (stdout, stderr) = child.stdout.take().zip(child.stderr.take()).expect("both are piped");
+    let message = |data, is_diagnostic| v1::DeployProjectOutput { data, is_diagnostic, warnings: Vec::new() };
     let mut chunks = futures_util::stream::select(
-        ReaderStream::new(stderr).map_ok(|data| v1::DeployProjectOutput { data, is_diagnostic: true }),
-        ReaderStream::new(stdout).map_ok(|data| v1::DeployProjectOutput { data, is_diagnostic: false }),
+        ReaderStream::new(stderr).map_ok(|data| message(data, true)),
+        ReaderStream::new(stdout).map_ok(|data| message(data, false)),
     );
     while let Some(chunk) = chunks.next().await {
         let _ = output.send(Ok(chunk?)).await;

@@ -130,14 +130,14 @@ pub(super) fn with_survey<T>(
 
 /// Whether the arguments or a manifest say what is deployed.
 fn names_way(what: &SourceArguments, compose: &ComposeOptions, dir: &Path) -> bool {
-    let is_named_by_server = what.commit_dir.is_some() && !compose.detects_project();
+    let is_named_by_server = what.commit_dir.is_some() && !compose.detects_project;
     let is_in_parent_project = what.dir.is_none() && default_dir() != Path::new(".");
     !what.file.is_empty()
         || what.image.is_some()
         || what.is_static
         || what.environment.is_some()
         || what.build.selects_method()
-        || compose.selects_project()
+        || compose.has_flag()
         || is_named_by_server
         || is_in_parent_project
         || dir.join(MANIFEST).exists()
@@ -222,7 +222,7 @@ impl<'a> Chooser<'a> {
     ) -> anyhow::Result<()> {
         // Before 0.8, this path selected the Dockerfile's directory. An app that has no choice on record stays with that.
         let has_no_record = self.app(&self.caller.app).is_some_and(|status| {
-            status.source.as_ref().is_none_or(|source| source.choice.is_empty()) && compose.detects_project()
+            status.source.as_ref().is_none_or(|source| source.choice.is_empty()) && compose.detects_project
         });
         what.is_chosen = true;
         match way.file.strip_suffix("/Dockerfile") {

@@ -7,9 +7,10 @@ use super::deploy_plan;
 use super::deploy_request::request_with_report;
 use super::deploy_source::{Cloned, check_out};
 use super::deploy_watch::{self, Rollout};
+use super::dry_run::DryRun;
 use super::plan::{self, DeployFlags, PlanArguments};
+use super::platforms;
 use super::unused::Report;
-use super::{dry_run, platforms};
 use crate::client::{Client, request_within};
 use crate::commands::projects::step::rollout_of;
 use crate::commands::projects::{self, ComposeOptions};
@@ -85,29 +86,17 @@ pub struct SourceArguments {
     /// Set once `--repo` is cloned.
     #[arg(skip)]
     pub cloned: Option<Cloned>,
-    // A server that deploys a commit passes the path of the working directory in the repository.
-    #[arg(long, hide = true)]
+    /// Set if a server deploys a commit: the path of the working directory in the repository.
+    #[arg(skip)]
     pub commit_dir: Option<String>,
-    // A server passes the deployment file or Dockerfile that the path of a push names.
-    #[arg(long, hide = true)]
+    /// The deployment file or Dockerfile that the path of a push or of `--repo` names.
+    #[arg(skip)]
     pub choose: Option<String>,
-    #[command(flatten)]
-    pub fetched: FetchedArguments,
+    /// The repository for the app to remember, and the warnings about its checkout.
+    #[arg(skip)]
+    pub checkout: Box<v1::AppSource>,
     #[command(flatten)]
     pub build: crate::commands::images::build::BuildOptions,
-}
-
-// A server passes these when it deploys a checkout, so that the app remembers where that came from.
-#[derive(Args, Debug, Default, Clone)]
-pub struct FetchedArguments {
-    #[arg(long, hide = true)]
-    pub(super) source_url: Option<String>,
-    #[arg(long, hide = true)]
-    pub(super) source_ref: Option<String>,
-    #[arg(long, hide = true)]
-    pub(super) source_dir: Option<String>,
-    #[arg(long, hide = true)]
-    pub(super) source_warning: Vec<String>,
 }
 
 #[derive(Args, Debug, Default)]
@@ -121,21 +110,15 @@ pub struct DeployArguments {
     /// Remove the project's apps whose services the Compose file no longer has
     #[arg(long, help_heading = projects::HEADING)]
     pub remove_orphans: bool,
-    // A push passes it. Unlike the flag above, it spares the apps that joined the project with a manifest.
-    #[arg(long, hide = true)]
-    pub remove_deleted_services: bool,
-    // A server passes it, as JSON, when it deploys a commit.
-    #[arg(long, hide = true, value_parser = |json: &str| serde_json::from_str::<ConsentWay>(json).map(Box::new))]
-    pub consent_way: Option<Box<ConsentWay>>,
-    // A server passes it to plan the deploy of a commit; see `dry_run.rs`.
-    #[arg(long, hide = true)]
-    pub dry_run_to: Option<PathBuf>,
-    // With `--dry-run-to`: the deploy will wait for the rollouts in progress.
-    #[arg(long, hide = true)]
-    pub after_rollouts: bool,
-    /// With `dry_run_to`: the steps that would have preceded the deploy's request.
+    /// Set for a commit. Unlike the flag above, it spares the apps that joined the project with a manifest.
     #[arg(skip)]
-    pub earlier: Vec<v1::DryRunRequest>,
+    pub remove_deleted_services: bool,
+    /// Set if a server deploys a commit.
+    #[arg(skip)]
+    pub consent_way: Option<Box<ConsentWay>>,
+    /// Set if a server wants the dry run of the deploy's requests.
+    #[arg(skip)]
+    pub server_dry_run: Option<DryRun>,
     /// Show the plan without deploying, as `nodectl plan` does
     #[arg(long)]
     pub dry_run: bool,
@@ -203,12 +186,9 @@ pub async fn run(
     let out = Out::new(args.output).surviving_reader();
     args.what.build.deploy_environment.replace = args.answers().may_accept(code::REPLACED_ENVIRONMENT);
     args.what.answers = Some(Box::new(args.answers()));
-    if args.dry_run_to.is_some() {
+    if args.server_dry_run.is_some() {
         args.what.build.is_plan = true;
         args.what.build.skips_build = true;
-        if args.after_rollouts {
-            args.earlier.push(dry_run::step(rpc::waits::FOR_DEPLOYMENT, &Default::default()));
-        }
     }
     if let Some(message) = args.template.request(&args.what, &args.compose)? {
         args.check_project_flags()?;
@@ -230,10 +210,9 @@ pub async fn run(
     {
         return Box::pin(source.deploy(args, client, &out, leaves_on_interrupt)).await;
     }
-    let mut selected = Box::pin(args.compose.select(&mut args.what, args.remove_orphans, &client)).await?;
-    if let Some(source) = selected.source.take() {
+    if let Some(source) = Box::pin(args.compose.select(&args.what, args.remove_orphans, &client)).await? {
         args.check_project_flags()?;
-        return Box::pin(projects::deploy::run(source, selected.request.take(), args, client)).await;
+        return Box::pin(projects::deploy::run(source, None, args, client)).await;
     }
 
     Box::pin(deploy_one(&args, client, &out, leaves_on_interrupt)).await
@@ -249,7 +228,7 @@ pub(super) async fn deploy_one(
     let mut unused = Report::default();
     let result = Box::pin(deploy_app(args, client, out, leaves_on_interrupt, &mut unused)).await;
     // A connected repository keeps only the last lines of a failure, which must have its cause.
-    if result.is_err() && args.what.fetched.source_url.is_some() {
+    if result.is_err() && !args.what.checkout.url.is_empty() {
         unused.show_names(out);
     } else {
         unused.show(out);
@@ -272,9 +251,9 @@ async fn deploy_app(
     let answers = args.answers();
 
     // `Apps/Plan` knows only the present state. The dry run makes the same checks.
-    if !args.earlier.is_empty() {
+    if let Some(dry_run) = args.server_dry_run.as_ref().filter(|it| !it.earlier.is_empty()) {
         answers.accepted.iter().for_each(|id| message.accept(id));
-        return dry_run::write(args, &client, rpc::apps::DEPLOY, &message, notes).await;
+        return dry_run.report(&args.what, &client, rpc::apps::DEPLOY, &message, notes).await;
     }
 
     // Planning rejects an invalid request before anything changes.
@@ -291,8 +270,8 @@ async fn deploy_app(
         consent = crate::confirm::hold(&client, rpc::apps::DEPLOY, &message).await?;
     }
     answers.confirm(out, &plan)?;
-    if args.dry_run_to.is_some() {
-        return dry_run::write(args, &client, rpc::apps::DEPLOY, &message, notes).await;
+    if let Some(dry_run) = &args.server_dry_run {
+        return dry_run.report(&args.what, &client, rpc::apps::DEPLOY, &message, notes).await;
     }
 
     let reply = client

@@ -188,16 +188,12 @@ async fn prepare(
     let built_directory = directory.filter(|_| message.is_built && !options.reuse_unchanged);
     let commit_subject = built_directory.and_then(|dir| build::commit_subject(&options, &dir));
 
-    let fetched = args.fetched.clone();
     let of_upload = notes.iter().filter_map(|note| note.strip_prefix("warning: ")).map(str::to_owned);
     message.checkout = Some(v1::AppSource {
-        url: fetched.source_url.unwrap_or_default(),
-        reference: fetched.source_ref.unwrap_or_default(),
-        directory: fetched.source_dir.unwrap_or_default(),
-        warnings: fetched.source_warning.into_iter().chain(of_upload).collect(),
+        warnings: args.checkout.warnings.iter().cloned().chain(of_upload).collect(),
         commit_subject: commit_subject.unwrap_or_default(),
         choice: args.choice.clone(),
-        ..v1::AppSource::default()
+        ..v1::AppSource::clone(&args.checkout)
     });
 
     Ok(message)

@@ -35,9 +35,11 @@ pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Che
     if let Some(url) = &args.build.repo {
         // A redeploy would lack these flags, and so deploy something else.
         let is_repeatable = args.file.is_empty() && args.environment.is_none() && !args.build.changes_image();
-        args.fetched.source_url = is_repeatable.then_some(url.clone());
-        args.fetched.source_ref.clone_from(&args.build.reference);
-        args.fetched.source_dir = args.dir.as_ref().map(|dir| dir.display().to_string());
+        if is_repeatable {
+            args.checkout.url.clone_from(url);
+        }
+        args.checkout.reference = args.build.reference.clone().unwrap_or_default();
+        args.checkout.directory = args.dir.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default();
     }
     let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
     if let Some((checkout, url)) = checkout.as_ref().zip(args.build.repo.as_ref()) {
@@ -49,7 +51,7 @@ pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Che
         let mut flags = vec!["--repo".to_owned(), url];
         flags.extend(args.build.reference.iter().map(|reference| format!("--ref={reference}")));
         args.cloned = Some(Cloned { root: checkout.root.clone(), flags });
-        args.fetched.source_warning.extend(checkout.warning.clone());
+        args.checkout.warnings.extend(checkout.warning.clone());
     }
 
     args.build.repo = None;

@@ -1,54 +1,80 @@
-//! `deploy --dry-run-to FILE`, with which a server plans the deploy of a commit; see `DryRuns/Show`.
+//! The dry run with which a server plans the deploy of a commit or a project; see `DryRuns/Show`.
 
-use super::deploy::{DEPLOY_WITHIN, DeployArguments};
+use super::deploy::{DEPLOY_WITHIN, SourceArguments};
+use crate::child;
 use crate::client::{Client, request_within};
 use crate::failure::from_status;
+use nodectl_driver::child::Event;
+use nodectl_model::finding::{Finding, Level};
 use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1::{self, dry_runs_client::DryRunsClient};
 use prost::Message;
-use std::fs::OpenOptions;
-use std::io::Write;
 use std::process::ExitCode;
 use tonic::metadata::MetadataValue;
 
 /// The metadata with the steps that precede the request; see `dry_runs::earlier` in the API.
 const EARLIER_KEY: &str = "nodectl-earlier-bin";
 
-pub(super) fn step<Q: Message, R>(method: Method<Q, R>, message: &Q) -> v1::DryRunRequest {
-    v1::DryRunRequest { method: method.name.to_owned(), request: message.encode_to_vec().into() }
+#[derive(Clone, Debug, Default)]
+pub struct DryRun {
+    /// The steps that would have preceded the deploy's request.
+    pub earlier: Vec<v1::DryRunRequest>,
 }
 
-/// Appends the dry run of the deploy's request to the file, in hex, or prints it if there is none. The warnings among
-/// `notes` replace the reply, which is that of another method than the server's caller has named.
-pub(crate) async fn write<Q: Message, R>(
-    args: &DeployArguments,
-    client: &Client,
-    method: Method<Q, R>,
-    message: &Q,
-    mut notes: Vec<String>,
-) -> anyhow::Result<ExitCode> {
-    let is_one_app = method.name == rpc::apps::DEPLOY.name;
-    let mut request = request_within(step(method, message), DEPLOY_WITHIN);
-    for earlier in &args.earlier {
-        request.metadata_mut().append_bin(EARLIER_KEY, MetadataValue::from_bytes(&earlier.encode_to_vec()));
-    }
-    let reply = DryRunsClient::new(client.channel().await?).show(request).await;
-    let mut dry_run = reply.map_err(from_status)?.into_inner();
-
-    let reply = std::mem::take(&mut dry_run.reply);
-    if is_one_app {
-        notes.extend(v1::DeployReply::decode(reply)?.notes);
-    }
-    dry_run.effects.extend(notes.into_iter().filter(|note| note.starts_with("warning: ")));
-    if let Some(commit) = args.what.build.revision.as_ref().filter(|it| !it.is_empty()) {
-        let subject = args.what.build.commit_subject.as_deref().unwrap_or_default();
-        dry_run.effects.insert(0, format!("Deploys commit {commit:.12}: {subject}"));
+impl DryRun {
+    /// With `after_rollouts`, the deploy will wait for the rollouts in progress.
+    pub fn new(after_rollouts: bool) -> Self {
+        let mut dry_run = Self::default();
+        if after_rollouts {
+            dry_run.assume(rpc::waits::FOR_DEPLOYMENT, &Default::default());
+        }
+        dry_run
     }
 
-    let line = hex::encode(dry_run.encode_to_vec());
-    match &args.dry_run_to {
-        Some(file) => writeln!(OpenOptions::new().append(true).open(file)?, "{line}")?,
-        None => crate::output::Out::new(args.output).verbatim().line(line)?,
+    /// Adds a call that the deploy makes before its request.
+    pub fn assume<Q: Message, R>(&mut self, method: Method<Q, R>, message: &Q) {
+        self.earlier.push(step(method, message));
     }
-    Ok(ExitCode::SUCCESS)
+
+    /// Reports the dry run of the deploy's request to the server. The warnings among `notes` replace the reply, which is
+    /// that of another method than the server's caller has named.
+    pub async fn report<Q: Message, R>(
+        &self,
+        what: &SourceArguments,
+        client: &Client,
+        method: Method<Q, R>,
+        message: &Q,
+        mut notes: Vec<String>,
+    ) -> anyhow::Result<ExitCode> {
+        let is_one_app = method.name == rpc::apps::DEPLOY.name;
+        let mut request = request_within(step(method, message), DEPLOY_WITHIN);
+        for earlier in &self.earlier {
+            request
+                .metadata_mut()
+                .append_bin(EARLIER_KEY, MetadataValue::from_bytes(&earlier.encode_to_vec()));
+        }
+        let reply = DryRunsClient::new(client.channel().await?).show(request).await;
+        let mut dry_run = reply.map_err(from_status)?.into_inner();
+
+        let reply = std::mem::take(&mut dry_run.reply);
+        if is_one_app {
+            notes.extend(v1::DeployReply::decode(reply)?.notes);
+        }
+        let is_warning = |line: &String| Finding::of_note("", line).level == Level::Warning;
+        for warning in dry_run.effects.iter().chain(&notes).filter(|line| is_warning(line)) {
+            child::report(Event::Warning(warning.clone()))?;
+        }
+        dry_run.effects.retain(|line| !is_warning(line));
+
+        if let Some((commit, subject)) = what.build.revision.as_ref().zip(what.build.commit_subject.as_ref())
+        {
+            dry_run.effects.insert(0, format!("Deploys commit {commit:.12}: {subject}"));
+        }
+        child::report(Event::DryRun(dry_run))?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+fn step<Q: Message, R>(method: Method<Q, R>, message: &Q) -> v1::DryRunRequest {
+    v1::DryRunRequest { method: method.name.to_owned(), request: message.encode_to_vec().into() }
 }

@@ -124,10 +124,8 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
         return Box::pin(super::build_plan::show(&out, args.what, &args.compose)).await;
     }
 
-    let mut selected = Box::pin(args.compose.select(&mut args.what, remove_orphans, &client)).await?;
-    if let Some(source) = selected.source.take() {
-        let stored = selected.request.take();
-        return Box::pin(projects::deploy::preview(source, stored, &args, &client, &out)).await;
+    if let Some(source) = Box::pin(args.compose.select(&args.what, remove_orphans, &client)).await? {
+        return Box::pin(projects::deploy::preview(source, None, &args, &client, &out)).await;
     }
 
     Box::pin(plan_app(&args.what, &args, &client, &out)).await

@@ -180,10 +180,7 @@ fn build(client: &Client, repository: &Repository) -> anyhow::Result<v1::DeployR
     args.build.is_plan = repository.is_plan;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let request = runtime.block_on(Box::pin(request_of_repository(args, client)));
-    request.map_err(|error| match error.downcast_ref::<Failure>().and_then(|failure| failure.hint.as_ref()) {
-        Some(hint) => anyhow::anyhow!("{error:#}\n{hint}"),
-        None => error,
-    })
+    request.map_err(|error| anyhow::anyhow!(crate::failure::with_hint(&error)))
 }
 
 async fn request_of_repository(

@@ -35,7 +35,7 @@ pub async fn find(
         Some(file) => compose::is_compose_file(file),
         None if has_flag => true,
         None if what.build.selects_method() || what.is_static => false,
-        None if flags.detect_project => {
+        None if flags.detects_project => {
             is_project(what.name.as_deref().unwrap_or_default(), &dir, client).await?
         }
         None => clone.is_some() && check_dir(&dir, "").is_err() && Options::default_file(&dir).is_some(),

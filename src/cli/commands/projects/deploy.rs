@@ -10,8 +10,8 @@ use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::consent::{self, Answers};
 use crate::commands::deployments::deploy::DeployArguments;
+use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::plan::PlanArguments;
-use crate::commands::deployments::{deploy_plan, dry_run};
 use crate::confirm;
 use crate::failure::{self, Failure};
 use crate::output::{Out, Table, plain};
@@ -47,10 +47,9 @@ pub async fn run(
     client: Client,
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
-    let is_dry_run = args.dry_run_to.is_some() || stored.as_ref().is_some_and(|stored| stored.is_dry_run);
     let is_refused =
         source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused);
-    if !is_refused && !is_dry_run {
+    if !is_refused && args.server_dry_run.is_none() {
         operation::await_earlier(&source.name, args.force, &client, &out).await?;
     }
     let removal = if args.remove_orphans {
@@ -64,7 +63,6 @@ pub async fn run(
     let mut answers = args.answers();
     // `project set` and `project update` come here too.
     answers.has_accept_flag = stored.is_none();
-    answers.accepted.extend(stored.iter().flat_map(|stored| stored.accepted_findings.clone()));
     let input = Input { stored: stored.as_ref(), what: &args.what, base: &base, removal, answers: &answers };
     let mut checked = prepare(source, input, &client, &out).await?;
 
@@ -78,11 +76,11 @@ pub async fn run(
         answers.confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
     }
 
-    if is_dry_run {
+    if let Some(dry_run) = &args.server_dry_run {
         checked.project.orphans.retain(|app| !checked.removed.contains(app));
         warn_of_orphans(&checked.project.orphans);
         let message = to_request(&checked, stored.as_ref(), &args)?;
-        return dry_run::write(&args, &client, rpc::project_rollouts::START, &message, Vec::new()).await;
+        return dry_run.report(&args.what, &client, rpc::project_rollouts::START, &message, Vec::new()).await;
     }
 
     let tag_refusals: Vec<String> =

@@ -45,21 +45,9 @@ pub struct ComposeOptions {
     /// Read the Compose file's variables from this file instead of .env (repeatable)
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = HEADING)]
     env_file: Vec<PathBuf>,
-    // A server passes one of these: for a pushed commit, or with a `template::Request` as JSON.
-    #[arg(long, hide = true)]
-    detect_project: bool,
-    #[arg(long, hide = true)]
-    project_from_stdin: bool,
-}
-
-/// The project that the arguments select, and the temporary files that a deploy needs.
-#[derive(Default)]
-pub(crate) struct Selected {
-    /// `None` for one app.
-    pub source: Option<Source>,
-    /// Set if a server runs this deploy from a project's record.
-    pub request: Option<compose::template::Request>,
-    _files: Option<tempfile::TempDir>,
+    /// Set if a server deploys a commit that may be an app or a project.
+    #[arg(skip)]
+    pub(crate) detects_project: bool,
 }
 
 impl ComposeOptions {
@@ -67,36 +55,17 @@ impl ComposeOptions {
         self.project_name.is_some() || !self.profile.is_empty() || !self.env_file.is_empty()
     }
 
-    /// Whether the deploy is that of a project, whatever the directory holds.
-    pub(crate) fn selects_project(&self) -> bool {
-        self.has_flag() || self.project_from_stdin
-    }
-
-    /// Whether a server deploys a commit that may be an app or a project.
-    pub(crate) fn detects_project(&self) -> bool {
-        self.detect_project
-    }
-
     pub(crate) fn name_project(&mut self, name: Option<String>) {
         self.project_name = name;
     }
 
-    /// `--repo` must be cloned already.
+    /// The project that the arguments select, or `None` for one app. `--repo` must be cloned already.
     pub(crate) async fn select(
         &self,
-        what: &mut SourceArguments,
+        what: &SourceArguments,
         has_other_flag: bool,
         client: &Client,
-    ) -> anyhow::Result<Selected> {
-        if self.project_from_stdin {
-            let request: compose::template::Request = serde_json::from_reader(std::io::stdin().lock())?;
-            let files = tempfile::tempdir()?;
-            let source = request.instantiate(files.path())?.source;
-            // As for a commit, this confines the uploads.
-            what.build.revision = Some(request.record.template.clone());
-            return Ok(Selected { source: Some(source), request: Some(request), _files: Some(files) });
-        }
-
+    ) -> anyhow::Result<Option<Source>> {
         let has_flag = has_other_flag || self.has_flag();
         let is_guessed = what.file.is_empty() && !has_flag;
         if what.image.is_some() || !what.build.is_checkout() {
@@ -105,13 +74,13 @@ impl ComposeOptions {
                 None => None,
             };
             development::check(source.as_ref().filter(|_| is_guessed), client).await?;
-            return Ok(Selected { source, ..Selected::default() });
+            return Ok(source);
         }
 
         let root = what.cloned.as_ref().map(|clone| clone.root.as_path());
         let source = checkout::find(self, what, root, has_flag, client).await?;
         development::check(source.as_ref().filter(|_| is_guessed), client).await?;
-        Ok(Selected { source, ..Selected::default() })
+        Ok(source)
     }
 
     /// Finds the Compose project that the arguments select, if they select one. Without `-f` or a Compose

@@ -78,13 +78,13 @@ async fn record(
     shown: Vec<String>,
     mut replies: Replies<v1::DeployProjectOutput>,
 ) -> Result<Outcome, Status> {
+    let mut warnings = Vec::new();
     while let Some(output) = replies.next().await {
-        build.write(&String::from_utf8_lossy(&output?.data));
+        let output = output?;
+        build.write(&String::from_utf8_lossy(&output.data));
+        warnings.extend(output.warnings);
     }
 
-    let output = build.progress.borrow().output.clone();
-    let warnings: Vec<String> =
-        output.lines().filter(|line| widgets::is_warning(line)).map(str::to_owned).collect();
     Ok(finished(&context, &build.app).await?.with_remarks(&warnings, &shown.join("\n")))
 }
 

@@ -150,12 +150,6 @@ pub struct Request {
     /// The command is `project update`, which also moves the tags of services with volumes.
     #[serde(default)]
     pub moves_all_tags: bool,
-    /// The ids and codes of the findings that the caller has consented to.
-    #[serde(default)]
-    pub accepted_findings: Vec<String>,
-    /// The deploy changes nothing, and prints the dry run of its request to the leader.
-    #[serde(default)]
-    pub is_dry_run: bool,
 }
 
 pub struct Instance {

@@ -8,7 +8,6 @@ use crate::commands::apps::job;
 use crate::commands::databases::wait;
 use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, DeployArguments, SourceArguments};
 use crate::commands::deployments::deploy_watch::INTERRUPTED;
-use crate::commands::deployments::dry_run;
 use crate::commands::projects::{manage, secrets};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
@@ -125,21 +124,22 @@ impl Source {
         let apps = &self.conversion.deployment.apps;
         let mut missing = self.missing_databases(&client).await?;
         self.check_required(&args, &client).await?;
-        let is_dry_run = args.dry_run_to.is_some();
+        let is_dry_run = args.server_dry_run.is_some();
         for name in self.missing_secrets(&client).await? {
             let encoding = if self.conversion.deployment.generates_base64 { BASE64 } else { HEXLOWER };
             let value = encoding.encode(&nodectl_base::clock::random_bytes::<32>()).into_bytes();
-            if is_dry_run {
+            if let Some(dry_run) = &mut args.server_dry_run {
                 let message = v1::SetSecretRequest { name, value, ..Default::default() };
-                args.earlier.push(dry_run::step(rpc::secrets::SET, &message));
+                dry_run.assume(rpc::secrets::SET, &message);
                 continue;
             }
             secrets::set(&Secret { name: name.clone(), value }, false, &client).await?;
             out.note(format!("generated the secret {name}"));
         }
-        if is_dry_run {
-            let requests = missing.drain(..).map(request_to_create);
-            args.earlier.extend(requests.map(|message| dry_run::step(rpc::databases::CREATE, &message)));
+        if let Some(dry_run) = &mut args.server_dry_run {
+            for database in missing.drain(..) {
+                dry_run.assume(rpc::databases::CREATE, &request_to_create(database));
+            }
         }
         for database in &self.conversion.deployment.databases {
             if missing.iter().any(|it| it.name == database.name) {

@@ -98,8 +98,8 @@ pub struct BuildOptions {
     /// Record DIR as a clean checkout of this revision [default: ask Git]
     #[arg(long, value_name = "ID", help_heading = HEADING)]
     pub revision: Option<String>,
-    /// The first line of that revision's message
-    #[arg(long, hide = true)]
+    /// The first line of that revision's message.
+    #[arg(skip)]
     pub commit_subject: Option<String>,
     /// The clone of `repo`.
     #[arg(skip)]
