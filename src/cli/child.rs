@@ -2,12 +2,12 @@
 
 use crate::client::Client;
 use crate::commands::deployments::deploy::{self, DeployArguments};
-use crate::commands::deployments::dry_run::DryRun;
 use crate::commands::deployments::plan::PlanArguments;
 use crate::commands::projects;
 use crate::failure;
 use crate::output::{Format, Out};
 use crate::{advice, json_failure};
+use nodectl_driver::DryRun;
 use nodectl_driver::child::{Commit, Event, EventFile, Mode, Options, Part, Request, Source};
 use nodectl_model::finding::code;
 use nodectl_project::compose::template;
@@ -57,6 +57,9 @@ async fn deploy_commit(commit: Commit, options: Options, client: Client) -> anyh
     let mut args = arguments(options);
     args.remove_deleted_services = true;
     args.compose.detects_project = commit.may_be_project;
+    if let Some(dry_run) = &mut args.server_dry_run {
+        dry_run.heading = Some(format!("Deploys commit {:.12}: {}", commit.id, commit.subject));
+    }
 
     let what = &mut args.what;
     // An environment may name another app than the top level of the manifest does.

@@ -66,17 +66,6 @@ pub async fn plan<Q: Message, R: Message + Default>(
     Ok(consent)
 }
 
-/// Holds a request to its present plan, for a command that shows that plan and asks by itself.
-pub async fn hold<Q: Message, R>(
-    client: &Client,
-    method: Method<Q, R>,
-    message: &Q,
-) -> anyhow::Result<Consent> {
-    let dry_run = dry_run(client, method.name, message.encode_to_vec()).await?;
-    let fingerprint = Some(dry_run.fingerprint.parse()?);
-    Ok(Consent { fingerprint, shown_warnings: Vec::new() })
-}
-
 /// For [`plan`], if a reply has no warnings.
 pub fn no_warnings<R>(_: R) -> Vec<String> {
     Vec::new()

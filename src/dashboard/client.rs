@@ -1,8 +1,10 @@
-//! Typed calls over the viewer's API connection.
+//! Typed calls over the viewer's API connection, and the driver's frontend.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::Map;
+use nodectl_driver::{Answers, Driver, Event, Frontend, Risk};
 use nodectl_proto::raw::RawClient;
 use nodectl_proto::rpc::{Method, Stream};
 use prost::Message;
@@ -29,6 +31,10 @@ impl Client {
     /// A client whose change is made only if its plan has this fingerprint, unless that is empty.
     pub fn with_plan(&self, fingerprint: &str) -> Self {
         Self::new(self.raw.with_plan(fingerprint))
+    }
+
+    pub fn driver(&self) -> Driver<Self> {
+        Driver::new(self.clone(), Answers::default())
     }
 
     /// Reads the answering server's own state, which works without a quorum.
@@ -96,6 +102,34 @@ impl Client {
         let reply =
             async { replies.await?.message().await?.ok_or_else(|| Status::internal("the reply is missing")) };
         tokio::time::timeout(timeout, reply).await.unwrap_or_else(|_| Err(timed_out()))
+    }
+}
+
+/// A dialog is one HTTP reply. So it renders the driver's results and not its events, and its boxes give the consents.
+impl Frontend for Client {
+    type Error = Status;
+
+    fn connect(&self) -> BoxFuture<'_, Result<RawClient, Status>> {
+        Box::pin(std::future::ready(Ok(self.raw.clone())))
+    }
+
+    fn show(&self, _: Event<'_>) -> Result<(), Status> {
+        Ok(())
+    }
+
+    fn can_ask(&self) -> bool {
+        false
+    }
+
+    fn ask(&self, _: &[Risk]) -> Result<bool, Status> {
+        Ok(false)
+    }
+
+    fn fail(&self, error: nodectl_driver::Error, _: &Answers) -> Status {
+        match error {
+            nodectl_driver::Error::Call(status) => status,
+            other => Status::new(other.code(), other.to_string()),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use nodectl_proto::raw::{REQUEST_ID_KEY, RawClient, SERVERS_KEY, TENANT_KEY};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::transport;
-use tower::Service;
+use tower::{Service, ServiceExt};
 
 #[derive(Clone, Debug)]
 pub struct Channel {
@@ -33,6 +33,16 @@ impl Channel {
     pub(crate) fn into_raw(self) -> RawClient {
         let raw = RawClient::from_channel(self.transport.clone());
         RawClient::new(move |request| Service::call(&mut raw.clone(), self.with_tenant(request)))
+    }
+
+    /// As [`Self::into_raw`], for a command's own calls. They have request ids, and an error keeps its cause.
+    pub(crate) fn into_raw_for_command(self) -> RawClient {
+        RawClient::new(move |request| {
+            let response = self.clone().oneshot(request);
+            Box::pin(
+                async move { response.await.map_err(|error| tonic::Status::from_error(Box::new(error))) },
+            )
+        })
     }
 
     /// A request that already names a tenant keeps it.

@@ -96,6 +96,7 @@ impl Paint {
 }
 
 /// Writes results to standard output and notes to standard error.
+#[derive(Clone, Debug)]
 pub struct Out {
     format: Format,
     pub paint: Paint,

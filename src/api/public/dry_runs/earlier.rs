@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-/// Has one encoded `DryRunRequest` for each step. Only the CLI's `deployments::dry_run` sends it.
+/// Has one encoded `DryRunRequest` for each step. Only `nodectl_driver::DryRun` sends it.
 const KEY: &str = "nodectl-earlier-bin";
 
 #[derive(Default)]

@@ -1,33 +1,30 @@
-//! `nodectl deploy`: makes a request (`deploy_request.rs`), previews the changes (`deploy_plan.rs`) and
-//! starts the rollout. `deploy_watch.rs` follows it. The server interprets the manifest.
+//! `nodectl deploy`: makes a request (`deploy_request.rs`), and gives it to the driver (`frontend.rs`).
+//! `deploy_watch.rs` follows the rollout. The server interprets the manifest.
 
 use super::choice::{self, Mode};
-use super::consent::Answers;
-use super::deploy_plan;
 use super::deploy_request::request_with_report;
 use super::deploy_source::{Cloned, check_out};
 use super::deploy_watch::{self, Rollout};
-use super::dry_run::DryRun;
+use super::frontend::{self, Driver};
 use super::plan::{self, DeployFlags, PlanArguments};
 use super::platforms;
 use super::unused::Report;
-use crate::client::{Client, request_within};
+use crate::client::Client;
 use crate::commands::projects::step::rollout_of;
 use crate::commands::projects::{self, ComposeOptions};
 use crate::commands::routing::reachability::{self, Site};
-use crate::failure::{Failure, from_status};
+use crate::failure::Failure;
 use crate::output::{Out, OutputArguments, Tone};
 use crate::target::parse_app;
 use crate::views;
 use clap::{Args, ValueHint};
+use nodectl_driver::{Answers, DryRun, Started};
 use nodectl_model::finding::{ConsentWay, code};
-use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, DeployRequest};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The server first copies the image to the app's nodes, which takes minutes for a large one.
-pub const DEPLOY_WITHIN: std::time::Duration = std::time::Duration::from_secs(30 * 60);
+pub use nodectl_driver::DEPLOY_WITHIN;
 
 /// The source of a release.
 #[derive(Args, Debug, Default, Clone)]
@@ -80,7 +77,7 @@ pub struct SourceArguments {
     /// The choice for the release to remember; see [`v1::AppSource::choice`].
     #[arg(skip)]
     pub choice: String,
-    /// Set if the app is planned by itself before its build; see `preflight.rs`.
+    /// Set if the app is planned by itself before its build; see [`nodectl_driver::Preflight`].
     #[arg(skip)]
     pub answers: Option<Box<Answers>>,
     /// Set once `--repo` is cloned.
@@ -151,6 +148,10 @@ impl DeployArguments {
     pub(crate) fn answers(&self) -> Answers {
         let way = self.consent_way.as_deref().cloned();
         Answers { yes: self.yes, accepted: self.accept.clone(), way, has_accept_flag: true }
+    }
+
+    pub(crate) fn driver(&self, client: &Client, out: &Out) -> Driver {
+        frontend::driver(client, out, self.answers()).with_dry_run(self.server_dry_run.clone())
     }
 
     fn into_plan(self) -> PlanArguments {
@@ -244,78 +245,28 @@ async fn deploy_app(
     unused: &mut Report,
 ) -> anyhow::Result<ExitCode> {
     let mut notes = Vec::new();
-    let message = request_with_report(&args.what, &client, out, &mut notes, unused).await?;
+    let request = request_with_report(&args.what, &client, out, &mut notes, unused).await?;
     // In text, they come last.
     notes.extend(unused.notes().filter(|_| out.is_json()));
-    let mut message = DeployRequest { force: args.force, ..message };
-    let answers = args.answers();
+    let request = DeployRequest { force: args.force, ..request };
+    let started = Box::pin(args.driver(&client, out).deploy(request, notes)).await?;
+    let Some(Started { reply, is_first }) = started else { return Ok(ExitCode::SUCCESS) };
 
-    // `Apps/Plan` knows only the present state. The dry run makes the same checks.
-    if let Some(dry_run) = args.server_dry_run.as_ref().filter(|it| !it.earlier.is_empty()) {
-        answers.accepted.iter().for_each(|id| message.accept(id));
-        return dry_run.report(&args.what, &client, rpc::apps::DEPLOY, &message, notes).await;
-    }
-
-    // Planning rejects an invalid request before anything changes.
-    let plan = deploy_plan::fetch(&client, out, message.clone(), &answers).await?;
-    deploy_plan::check_tag(&plan.tag_refusal)?;
-
-    notes.extend(plan.notes.iter().cloned());
-    deploy_plan::show(out, &plan, &notes)?;
-    message.accept_plan(&plan);
-    message.use_planned_image(&plan);
-
-    let mut consent = crate::confirm::Consent::default();
-    if crate::confirm::is_interactive(out) && answers.leave_question(&plan) {
-        consent = crate::confirm::hold(&client, rpc::apps::DEPLOY, &message).await?;
-    }
-    answers.confirm(out, &plan)?;
-    if let Some(dry_run) = &args.server_dry_run {
-        return dry_run.report(&args.what, &client, rpc::apps::DEPLOY, &message, notes).await;
-    }
-
-    let reply = client
-        .apps()
-        .await?
-        .deploy(consent.attach(request_within(message, DEPLOY_WITHIN)))
-        .await
-        .map_err(from_status)?
-        .into_inner();
-
-    // The plan's notes were already shown. New notes come from concurrent changes.
-    let new_notes: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
     let sites = reply.urls.iter().filter_map(|url| Site::of_url(url)).collect();
+    let rollout = rollout_of(reply);
     let code = if args.wait_for_watch {
-        show_started(out, &reply, &new_notes, "deploying")?;
-        Box::pin(deploy_watch::follow_through_watch(out, &client, &rollout_of(reply))).await?
+        Box::pin(deploy_watch::follow_through_watch(out, &client, &rollout)).await?
+    } else if args.detach {
+        show_detached(out, &rollout)?
     } else {
-        follow_started(out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt).await?
+        deploy_watch::follow(out, &client, &rollout, leaves_on_interrupt).await?
     };
 
     // A server that deploys a push would see no firewall, and must not connect to hosts that a tenant chose.
-    if plan.compared_with.is_none() && code == ExitCode::SUCCESS && !args.detach && client.is_far()? {
+    if is_first && code == ExitCode::SUCCESS && !args.detach && client.is_far()? {
         reachability::check(out, sites).await;
     }
     Ok(code)
-}
-
-/// Reports that a rollout has started and, unless `detach` is set, follows it to the end.
-pub(crate) async fn follow_started(
-    out: &Out,
-    client: &Client,
-    reply: v1::DeployReply,
-    notes: &[String],
-    operation: &str,
-    detach: bool,
-    leaves_on_interrupt: bool,
-) -> anyhow::Result<ExitCode> {
-    show_started(out, &reply, notes, operation)?;
-    let rollout = rollout_of(reply);
-    if detach {
-        return show_detached(out, &rollout);
-    }
-
-    deploy_watch::follow(out, client, &rollout, leaves_on_interrupt).await
 }
 
 pub(crate) fn show_started(
@@ -350,7 +301,7 @@ pub(crate) fn show_started(
     })
 }
 
-fn show_detached(out: &Out, rollout: &Rollout) -> anyhow::Result<ExitCode> {
+pub(super) fn show_detached(out: &Out, rollout: &Rollout) -> anyhow::Result<ExitCode> {
     if out.is_json() {
         let running = rollout.result_line("running", None, String::new(), None, Vec::new());
         out.json_line(&running)?;

@@ -1,76 +1,19 @@
-//! Has the server plan a deploy, and shows the plan. `consent.rs` decides whether the deploy goes on.
+//! Prints the plan of a deploy.
 
-use super::consent::Answers;
-use super::deploy::DEPLOY_WITHIN;
-use crate::client::{Client, request_within};
-use crate::confirm::is_interactive;
-use crate::failure::{Failure, from_status};
-use crate::output::{Out, Tone, plain, say};
+use crate::failure::Failure;
+use crate::output::{Out, Tone, plain};
 use crate::views::{DeployLine, Plan};
-use nodectl_model::command::Rejection;
-use nodectl_model::finding::{Finding, Level};
-use nodectl_proto::v1::{DeployRequest, PlanDifference, PlanReply};
+use nodectl_proto::v1::{PlanDifference, PlanReply};
 use std::io::{self, Write};
-use std::time::Duration;
-use tonic::Code;
-
-const SILENCE_MAX: Duration = Duration::from_secs(5);
-
-/// Has the server plan a deploy. That takes minutes if it pulls a large image whose tag has moved.
-///
-/// # Errors
-/// As [`check_refusals`].
-pub async fn fetch(
-    client: &Client,
-    out: &Out,
-    message: DeployRequest,
-    answers: &Answers,
-) -> anyhow::Result<PlanReply> {
-    let message = DeployRequest { reports_refusals: true, ..message };
-    let mut apps = client.apps().await?;
-    let mut call = std::pin::pin!(apps.plan(request_within(message, DEPLOY_WITHIN)));
-    let reply = tokio::select! {
-        reply = &mut call => reply,
-        () = tokio::time::sleep(SILENCE_MAX), if is_interactive(out) => {
-            out.note("waiting for the plan, which includes pulling an image whose tag has moved");
-            call.await
-        }
-    };
-
-    let reply = reply.map_err(from_status)?.into_inner();
-    check_refusals(&reply, answers, out.is_json())?;
-    Ok(reply)
-}
-
-/// Fails with every refusal of a plan or a batch. It also reports the warnings, and the consents that `answers` lack, so
-/// that the next attempt meets nothing new.
-pub fn check_refusals(reply: &PlanReply, answers: &Answers, is_json: bool) -> Result<(), Failure> {
-    let Some(rejection) = reply.rejection() else { return Ok(()) };
-    let findings: Vec<Finding> = reply.plans().iter().flat_map(PlanReply::all_findings).collect();
-    if !is_json {
-        for finding in findings.iter().filter(|it| matches!(it.level, Level::Warning | Level::NeedsConsent)) {
-            say(Tone::Warn, &plain(&finding.to_note()));
-        }
-    }
-
-    let kind = match rejection {
-        Rejection::Conflict(_) => Code::FailedPrecondition,
-        Rejection::Invalid(_) => Code::InvalidArgument,
-        Rejection::NotFound(_) => Code::NotFound,
-    };
-    let open: Vec<Finding> = reply.plans().iter().flat_map(|plan| answers.open_findings(plan)).collect();
-    let hint =
-        (!open.is_empty()).then(|| format!("the deploy also needs consent: {}", answers.advice(&open)));
-    Err(Failure { findings, hint, ..Failure::new(rejection.to_string()).kind(kind) })
-}
 
 /// Fails if the registry did not answer for an app that has no other change.
 pub fn check_tag(refusal: &str) -> anyhow::Result<()> {
-    if refusal.is_empty() {
-        return Ok(());
-    }
+    if refusal.is_empty() { Ok(()) } else { Err(tag_failure(refusal).into()) }
+}
+
+pub fn tag_failure(refusal: &str) -> Failure {
     let (cause, hint) = refusal.rsplit_once('\n').unwrap_or((refusal, ""));
-    Err(Failure::new(plain(cause)).hint(plain(hint)).into())
+    Failure::new(plain(cause)).hint(plain(hint))
 }
 
 /// Prints the plan and the notes collected while preparing it.

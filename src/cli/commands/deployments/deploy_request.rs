@@ -1,11 +1,10 @@
 //! Turns the source of a deploy into its request, and builds or uploads the image on the way.
 
-use super::consent::Answers;
 use super::deploy::SourceArguments;
 use super::deploy_method::{self, Method};
 use super::deploy_source::{Source, check_out, find, select_environment};
+use super::frontend;
 use super::host_app::{HostApp, runnable_source};
-use super::preflight::Preflight;
 use super::site::{Choice, Folder};
 use super::unused::Report;
 use crate::client::Client;
@@ -15,6 +14,7 @@ use crate::commands::images::image::watch_load;
 use crate::commands::images::image_transfer::pull_for_deploy;
 use crate::failure::{Failure, from_status};
 use crate::output::Out;
+use nodectl_driver::Answers;
 use nodectl_model::manifest::parse;
 use nodectl_project::label::some_of;
 use nodectl_proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource, TagPolicy};
@@ -162,7 +162,8 @@ async fn prepare(
             message.refuse_if_superseded = !options.reuse_unchanged;
             if let Some(answers) = &args.answers {
                 let request = before_build(args, &message, &app);
-                options.preflight = Some(Preflight::new(request, Answers::clone(answers), out));
+                options.preflight =
+                    Some(frontend::driver(client, out, Answers::clone(answers)).preflight(request));
             }
             let image = Box::pin(build::for_deploy(client, &project, &options, &app, notes)).await?;
             (app, Some(image))

@@ -1,10 +1,11 @@
 //! `nodectl plan`: previews a deploy's changes and placements.
 
 use super::choice::{self, Mode};
-use super::consent::{self, Answers};
+use super::consent;
 use super::deploy::SourceArguments;
 use super::deploy_plan::{headline, show_differences};
 use super::deploy_request::request_with_report;
+use super::frontend;
 use super::platforms;
 use super::releases::parse_release;
 use super::unused::Report;
@@ -15,6 +16,7 @@ use crate::output::{Out, OutputArguments, Tone};
 use crate::target::choose_app;
 use crate::views;
 use clap::Args;
+use nodectl_driver::Answers;
 use nodectl_model::finding::{Finding, Level};
 use nodectl_proto::v1::{CompareRequest, DeployRequest, PlanReply};
 use serde::Serialize;
@@ -146,8 +148,7 @@ async fn plan_app(
         force: args.of_deploy.as_ref().is_some_and(|flags| flags.force),
         ..message.inspect_err(|_| unused.show(out))?
     };
-    let reply = super::deploy_plan::fetch(client, out, message, &answers).await?;
-    super::deploy_plan::check_tag(&reply.tag_refusal)?;
+    let reply = frontend::driver(client, out, answers.clone()).plan_app(message).await?;
     if out.is_json() {
         let mut plan = views::Plan::new(&reply);
         plan.notes.extend(unused.notes());

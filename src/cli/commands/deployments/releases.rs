@@ -1,8 +1,10 @@
 //! `nodectl releases` and `nodectl rollback`.
 
 use super::data_rollback;
-use super::deploy::follow_started;
+use super::deploy::{show_detached, show_started};
+use super::deploy_watch;
 use crate::client::{Client, request};
+use crate::commands::projects::step::rollout_of;
 use crate::confirm::{self, Consent};
 use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
@@ -315,7 +317,13 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
     let reply = client.apps().await?.rollback(consent.attach(request(message))).await;
     let reply = reply.map_err(from_status)?.into_inner();
     notes.extend(reply.notes.iter().filter(|note| !consent.has_shown(note)).cloned());
-    follow_started(&out, &client, reply, &notes, "rolling back", args.detach, true).await
+    show_started(&out, &reply, &notes, "rolling back")?;
+
+    let rollout = rollout_of(reply);
+    if args.detach {
+        return show_detached(&out, &rollout);
+    }
+    deploy_watch::follow(&out, &client, &rollout, true).await
 }
 
 /// Asks if the rollback would leave a volume behind.

@@ -3,13 +3,13 @@
 use super::step::{self, Step};
 use super::{data, manage, operation, record, report, secrets, values};
 use crate::client::Client;
-use crate::commands::deployments::consent::Answers;
 use crate::commands::deployments::deploy::SourceArguments;
-use crate::commands::deployments::preflight::{self, Preflight};
+use crate::commands::deployments::frontend::{self, Preflight};
 use crate::commands::images::build::SharedBuild;
 use crate::failure::Failure;
 use crate::output::Out;
 use anyhow::Context;
+use nodectl_driver::Answers;
 use nodectl_model::finding::{Finding, code};
 use nodectl_project::compose::template::{Patch, Request};
 use nodectl_project::compose::{App, Deployed, Project, Source, Target};
@@ -110,7 +110,7 @@ pub async fn run(
     // The plan of a patch needs the outcome of its build.
     let mut what = input.what.clone();
     if patches.is_empty() {
-        what.build.preflight = Some(preflight(&project, &secrets.new, &removed, input, out)?);
+        what.build.preflight = Some(preflight(&project, &secrets.new, &removed, input, client, out)?);
     }
     let prepared =
         prepare_all(&project.apps, &patches, apps, Input { what: &what, ..input }, client, out).await;
@@ -157,6 +157,7 @@ fn preflight(
     new_secrets: &BTreeSet<String>,
     removed: &[String],
     input: Input<'_>,
+    client: &Client,
     out: &Out,
 ) -> anyhow::Result<Arc<Preflight>> {
     let mut batch = Vec::new();
@@ -172,9 +173,7 @@ fn preflight(
         });
     }
 
-    let first = batch.first().cloned().unwrap_or_default();
-    let request = v1::DeployRequest { batch, assumed: input.base.assumed.clone(), ..first };
-    Ok(Preflight::new(request, input.answers.clone(), out))
+    Ok(frontend::driver(client, out, input.answers.clone()).preflight_all(batch, &input.base.assumed))
 }
 
 /// For `project set`: returns the patch of each service that has a release, and drops the rest from the project.
@@ -286,7 +285,7 @@ async fn prepare_all(
         let patch = patches.get(&app.service);
         let shared = shared_builds.remove(&app.name);
         let step = Box::pin(Step::prepare(app, patch, shared, running, input, client, out)).await;
-        let subject = if step.as_ref().is_err_and(preflight::is_refusal) { "the project" } else { &service };
+        let subject = if step.as_ref().is_err_and(frontend::is_refusal) { "the project" } else { &service };
         let step = step.with_context(|| format!("could not prepare {subject}, so nothing was deployed"))?;
         built.extend(step.app.builds.clone().zip(step.built_image()));
         steps.insert(index, step);

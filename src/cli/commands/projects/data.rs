@@ -7,6 +7,7 @@ use super::manage;
 use super::step::{State, Step, rollout_of};
 use crate::client::Client;
 use crate::commands::deployments::deploy_watch::{Ending, follow_among_others};
+use crate::commands::deployments::frontend::Driver;
 use crate::confirm;
 use crate::failure::{Failure, from_status};
 use crate::output::Out;
@@ -68,12 +69,13 @@ fn check(dir: &Path) -> Result<(), Failure> {
 pub async fn fill_all(
     steps: &mut [Step],
     new_secrets: &BTreeSet<String>,
+    driver: &Driver,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<()> {
     let mut filled = BTreeSet::new();
     for step in steps {
-        if let Err(error) = fill(step, new_secrets, &mut filled, client, out).await {
+        if let Err(error) = fill(step, new_secrets, &mut filled, driver, client, out).await {
             step.state = State::Failed;
             return Err(error.context(step.app.name.clone()));
         }
@@ -86,6 +88,7 @@ async fn fill(
     step: &Step,
     new_secrets: &BTreeSet<String>,
     filled: &mut BTreeSet<PathBuf>,
+    driver: &Driver,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<()> {
@@ -97,7 +100,7 @@ async fn fill(
 
     let app = &step.app.name;
     let rollout =
-        rollout_of(step.send(&step.app.without_instances().without_secrets(new_secrets), client).await?);
+        rollout_of(step.send(&step.app.without_instances().without_secrets(new_secrets), driver).await?);
     out.note(format!("{app} v{} has no instances, so that its data can be copied", rollout.release));
     let ending = follow_among_others(out, client, &rollout).await?;
     anyhow::ensure!(ending == Ending::Done, "could not prepare its volumes");

@@ -7,17 +7,16 @@ use super::check::{self, Checked, Input, Removal};
 use super::step::{State, Step};
 use super::{manage, operation, record};
 use crate::client::Client;
-use crate::commands::deployments::apply::step::Action;
-use crate::commands::deployments::consent::{self, Answers};
 use crate::commands::deployments::deploy::DeployArguments;
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::plan::PlanArguments;
+use crate::commands::deployments::{consent, frontend};
 use crate::confirm;
 use crate::failure::{self, Failure};
 use crate::output::{Out, Table, plain};
+use nodectl_driver::{Action, Answers};
 use nodectl_project::compose::template::{Record, Request};
 use nodectl_project::compose::{Deployed, Project, Source, Target};
-use nodectl_proto::rpc;
 use nodectl_proto::v1;
 use serde::Serialize;
 use std::process::ExitCode;
@@ -71,16 +70,14 @@ pub async fn run(
         out.note(format!("{app}: will be removed, because the files no longer have its service"));
     }
     let deployed = checked.steps.iter().filter(|step| step.action == Action::Deploy);
-    answers.check_all(&out, deployed.clone().map(|step| &step.plan))?;
-    for step in deployed {
-        answers.confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
-    }
+    let driver = frontend::driver(&client, &out, answers).with_dry_run(args.server_dry_run.clone());
+    driver.confirm_all(&Vec::from_iter(deployed.map(|step| &step.plan)))?;
 
-    if let Some(dry_run) = &args.server_dry_run {
+    if args.server_dry_run.is_some() {
         checked.project.orphans.retain(|app| !checked.removed.contains(app));
         warn_of_orphans(&checked.project.orphans);
-        let message = to_request(&checked, stored.as_ref(), &args)?;
-        return dry_run.report(&args.what, &client, rpc::project_rollouts::START, &message, Vec::new()).await;
+        driver.send_project(&to_request(&checked, stored.as_ref(), &args)?).await?;
+        return Ok(ExitCode::SUCCESS);
     }
 
     let tag_refusals: Vec<String> =
@@ -172,12 +169,15 @@ async fn execute(
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<ExitCode> {
-    if let Err(exit) = operation::copy_data(checked, client, out).await {
+    let driver = args.driver(client, out);
+    if let Err(exit) = operation::copy_data(checked, &driver, client, out).await {
         return Ok(exit);
     }
 
-    let message = to_request(checked, stored, args)?;
-    operation::submit(message, &mut checked.steps, client, out).await
+    match driver.send_project(&to_request(checked, stored, args)?).await? {
+        Some(started) => Box::pin(operation::run(started, &mut checked.steps, client, out)).await,
+        None => Ok(ExitCode::SUCCESS),
+    }
 }
 
 fn to_request(

@@ -1,4 +1,4 @@
-//! Submits a planned project to the leader, and shows the rollouts that it starts.
+//! Follows the leader's rollout of a project, and shows the rollouts of its apps.
 
 use super::check::Checked;
 use super::step::{State, Step, rollout_of};
@@ -7,11 +7,11 @@ use crate::client::operation::{self, Follower};
 use crate::client::{Client, request};
 use crate::commands::deployments::deploy;
 use crate::commands::deployments::deploy_watch::{INTERRUPTED, follow_among_others};
+use crate::commands::deployments::frontend::Driver;
 use crate::failure::{self, Failure};
 use crate::output::{Out, Tone, plain, say};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nodectl_proto::v1::project_rollouts_client::ProjectRolloutsClient;
 use nodectl_proto::v1::{self, Operation};
 use std::process::ExitCode;
 
@@ -63,7 +63,13 @@ pub fn repeat_skipped(steps: &mut [Step], latest: &Operation, apps: &[v1::AppSta
     }
 }
 
-async fn run(started: Operation, steps: &mut [Step], client: &Client, out: &Out) -> anyhow::Result<ExitCode> {
+/// Follows the operation, and gives each step its result.
+pub async fn run(
+    started: Operation,
+    steps: &mut [Step],
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<ExitCode> {
     let mut follower = Follower::new(out, client, started).announced();
     let followed = tokio::select! {
         result = Box::pin(follow(&mut follower, steps, client, out)) => Some(result),
@@ -97,14 +103,19 @@ async fn run(started: Operation, steps: &mut [Step], client: &Client, out: &Out)
 }
 
 /// After a failure or Ctrl-C, no service is deployed.
-pub async fn copy_data(checked: &mut Checked, client: &Client, out: &Out) -> Result<(), ExitCode> {
+pub async fn copy_data(
+    checked: &mut Checked,
+    driver: &Driver,
+    client: &Client,
+    out: &Out,
+) -> Result<(), ExitCode> {
     let Checked { steps, secrets, .. } = checked;
     if steps.iter().all(|step| step.app.data.is_empty()) {
         return Ok(());
     }
 
     let exit = tokio::select! {
-        result = Box::pin(data::fill_all(steps, &secrets.new, client, out)) => match result {
+        result = Box::pin(data::fill_all(steps, &secrets.new, driver, client, out)) => match result {
             Ok(()) => return Ok(()),
             Err(error) => failure::report(&error),
         },
@@ -118,22 +129,6 @@ fn skip_pending(steps: &mut [Step]) {
     for step in steps.iter_mut().filter(|step| step.state == State::Pending) {
         step.state = State::Skipped;
     }
-}
-
-/// Has the leader deploy the project, and gives each step its result.
-pub async fn submit(
-    message: v1::ProjectRolloutRequest,
-    steps: &mut [Step],
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<ExitCode> {
-    let reply = ProjectRolloutsClient::new(client.channel().await?).start(request(message)).await;
-    let started = reply.map_err(failure::from_status)?.into_inner();
-    // A deploy that changes no app has ended already.
-    if started.id.is_empty() {
-        return Ok(ExitCode::SUCCESS);
-    }
-    Box::pin(run(started, steps, client, out)).await
 }
 
 async fn follow(

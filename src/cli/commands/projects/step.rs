@@ -6,14 +6,15 @@ use super::check::Input;
 use super::manage::app_of;
 use super::secrets::Changes;
 use crate::client::{Client, request, request_within};
-use crate::commands::deployments::apply::step::{Action, choose_action};
 use crate::commands::deployments::deploy::{DEPLOY_WITHIN, SourceArguments};
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::request_of_manifest;
 use crate::commands::deployments::deploy_watch::Rollout;
+use crate::commands::deployments::frontend::{self, Driver};
 use crate::commands::images::build::SharedBuild;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, states};
+use nodectl_driver::{Action, adopt_plan};
 use nodectl_model::finding;
 use nodectl_project::compose::App;
 use nodectl_project::compose::template::Patch;
@@ -51,9 +52,10 @@ pub async fn plan_all(
     for step in &mut *steps {
         step.request.takes_routes_from = removed.to_vec();
     }
-    let mut plans = plan_batch(steps, new_secrets, input, client, out).await?;
+    let driver = frontend::driver(client, out, input.answers.clone());
+    let mut plans = plan_batch(steps, new_secrets, input, &driver).await?;
     if keep_volumes_of_new_images(steps, &plans, client).await? {
-        plans = plan_batch(steps, new_secrets, input, client, out).await?;
+        plans = plan_batch(steps, new_secrets, input, &driver).await?;
     }
 
     for step in steps {
@@ -61,10 +63,11 @@ pub async fn plan_all(
         step.plan = plan
             .cloned()
             .ok_or_else(|| Failure::new(format!("the server returned no plan for {}", step.app.name)))?;
-        step.request.takes_routes_from.clone_from(&step.plan.takes_routes_from);
-        step.request.use_planned_image(&step.plan);
+        adopt_plan(&mut step.request, &step.plan);
         // The plans are confirmed as a whole. In another order, any service could be the last to leave a shared volume.
-        plans.iter().for_each(|plan| step.request.accept_plan(plan));
+        for other in plans.iter().filter(|plan| plan.app != step.app.name) {
+            step.request.accept_plan(other);
+        }
 
         let status = apps.iter().find(|status| app_of(status) == step.app.name);
         step.was_up = status.is_some_and(|status| status.processes.iter().any(|process| process.ready > 0));
@@ -72,7 +75,7 @@ pub async fn plan_all(
         step.action = match status.and_then(|status| status.app.as_ref()) {
             Some(app) if !app.stopped && step.is_unaffected => Action::Keep,
             // As `docker compose up` does, this starts it.
-            Some(app) if !app.stopped => choose_action(&step.plan, app, &step.request)?,
+            Some(app) if !app.stopped => driver.choose_action(&step.plan, app, &step.request)?,
             _ => Action::Deploy,
         };
         if !step.app.data.is_empty() {
@@ -116,14 +119,11 @@ async fn plan_batch(
     steps: &[Step],
     new_secrets: &BTreeSet<String>,
     input: Input<'_>,
-    client: &Client,
-    out: &Out,
+    driver: &Driver,
 ) -> anyhow::Result<Vec<PlanReply>> {
     let batch =
         steps.iter().map(|step| step.plan_request(new_secrets)).collect::<anyhow::Result<Vec<_>>>()?;
-    let first = batch.first().cloned().unwrap_or_default();
-    let message = DeployRequest { batch, assumed: input.base.assumed.clone(), ..first };
-    Ok(deploy_plan::fetch(client, out, message, input.answers).await?.batch)
+    driver.plan_all(batch, &input.base.assumed).await
 }
 
 /// A plan may have pulled a moved tag, whose image declares another `VOLUME`. Returns whether one does.
@@ -321,9 +321,9 @@ impl Step {
         self.request.patch.is_some()
     }
 
-    /// Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
+    /// The request for a plan, which cannot refer to the `new_secrets` yet.
     pub fn plan_request(&self, new_secrets: &BTreeSet<String>) -> anyhow::Result<DeployRequest> {
-        Ok(DeployRequest { force: true, ..self.request_for(&self.app.without_secrets(new_secrets))? })
+        self.request_for(&self.app.without_secrets(new_secrets))
     }
 
     /// The digest of its image, if that was built.
@@ -385,9 +385,8 @@ impl Step {
     }
 
     /// Deploys a variant of the app with the same image and files.
-    pub async fn send(&self, app: &App, client: &Client) -> anyhow::Result<v1::DeployReply> {
-        let message = request_within(self.request_for(app)?, DEPLOY_WITHIN);
-        Ok(client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner())
+    pub async fn send(&self, app: &App, driver: &Driver) -> anyhow::Result<v1::DeployReply> {
+        driver.send_interim(&self.request_for(app)?).await
     }
 
     /// Its part of the request that has the leader deploy the project.

@@ -12,6 +12,7 @@ use crate::{Repository, states};
 use data_encoding::BASE64URL_NOPAD;
 use http::Response;
 use maud::{Html, html};
+use nodectl_driver::Shown;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, deploy_request::Source};
 use prost::Message;
@@ -59,11 +60,8 @@ async fn plan_dialog(context: &Context) -> Result<(String, Outcome), Status> {
     let mut request = source(context, true).await?;
     request.env = variables::parse(context.field("env"))?;
     request.set_tag_policy(v1::TagPolicy::Follow);
-    let plan =
-        context.client.write(rpc::apps::PLAN, v1::DeployRequest { values: true, ..request.clone() }).await?;
-    if !plan.tag_refusal.is_empty() {
-        return Err(Status::failed_precondition(plan.tag_refusal));
-    }
+    let driver = context.client.driver();
+    let plan = driver.plan_app(v1::DeployRequest { values: true, ..request.clone() }).await?;
     request.use_planned_image(&plan);
 
     let mut next = context.clone();
@@ -172,7 +170,7 @@ async fn send(context: &Context, mut request: v1::DeployRequest) -> Result<Outco
         fingerprint = fingerprint_of(context, &request).await?;
         check_plan(context, &planned).await?;
     }
-    let reply = context.client.with_plan(&fingerprint).write(rpc::apps::DEPLOY, request).await?;
+    let reply = context.client.driver().send(&request, &Shown { fingerprint, ..Shown::default() }).await?;
 
     let mut changes = context.feed.snapshot.subscribe();
     let is_listed = changes.wait_for(|snapshot| {

@@ -15,10 +15,11 @@ mod selection;
 pub(crate) mod step;
 mod summary;
 
-use super::consent::{self, Answers};
+use super::consent;
 use super::deploy::SourceArguments;
 use super::deploy_plan;
 use super::deploy_watch::{self, INTERRUPTED};
+use super::frontend;
 use crate::client::Client;
 use crate::failure::{self, Failure};
 use crate::output::{Out, OutputArguments, plain};
@@ -26,12 +27,13 @@ use clap::ValueHint;
 use cluster::guard::Guard;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
+use nodectl_driver::{Action, Answers};
 use nodectl_model::finding::code;
 use plan::{Plan, Project};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use step::{Action, Step};
+use step::Step;
 use summary::{AppResult, Summary, TableResult};
 
 #[derive(clap::Args, Debug)]
@@ -155,7 +157,7 @@ pub async fn run(mut args: ApplyArguments, client: Client) -> anyhow::Result<Exi
     }
 
     if !args.yes {
-        plan.confirm(&out, &args.answers())?;
+        plan.confirm(&out, &frontend::driver(&client, &out, args.answers()))?;
     }
     let code = Box::pin(perform(plan, &mut summary, &args, &client, &out)).await;
 
@@ -236,7 +238,7 @@ async fn perform(
     for (step, entry) in plan.steps.iter_mut().zip(&mut summary.apps) {
         let dependencies = step.file.local_dependencies(Some(&plan.tenant));
         let follows_dependency = dependencies.into_iter().any(|app| deployed.contains(app));
-        let deploy = deploy_app(step, follows_dependency, args.yes, client, out);
+        let deploy = deploy_app(step, follows_dependency, args, client, out);
         let result = run.part(&entry.app, deploy.boxed_local()).await;
         entry.result = match (result, step.action) {
             ("applied" | "skipped", Action::Keep) => "unchanged",
@@ -296,20 +298,22 @@ async fn await_watches(
 async fn deploy_app(
     step: &mut Step,
     follows_dependency: bool,
-    accepts_unplaced: bool,
+    args: &ApplyArguments,
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<ExitCode> {
+    let driver = frontend::driver(client, out, args.answers());
+
     // An unchanged app stays as it is, unless a dependency publishes new values. Another one may have been stopped
     // during a build or a prompt.
     if follows_dependency || step.action == Action::Deploy {
         let before = step.plan.differences.clone();
-        step.refresh(accepts_unplaced, client).await?;
+        step.refresh(args.yes, &driver, client).await?;
         if step.plan.differences != before {
             deploy_plan::show(out, &step.plan, &[])?;
         }
     }
-    step.execute(client, out).await
+    step.execute(&driver, client, out).await
 }
 
 /// The exit status so far.

@@ -12,17 +12,18 @@ use super::directory::{Directory, Misplaced};
 use super::environment::leave_out_production;
 use super::order::{self, ManifestFile};
 use super::selection;
-use super::step::{self, Action, Earlier, Step};
+use super::step::{self, Earlier, Step};
 use crate::client::Client;
-use crate::commands::deployments::consent::{self, Answers};
 use crate::commands::deployments::deploy::DeployArguments;
 use crate::commands::deployments::deploy_plan;
+use crate::commands::deployments::frontend::Driver;
 use crate::commands::projects::planned::Planned;
 use crate::commands::projects::{manage, secrets};
 use crate::confirm;
 use crate::failure::Failure;
 use crate::output::{Out, plain};
 use anyhow::Context;
+use nodectl_driver::{Action, Answers, removed_parts};
 use nodectl_model::manifest::ManifestError;
 use nodectl_proto::v1::PlanReply;
 use std::collections::BTreeSet;
@@ -251,7 +252,7 @@ impl Plan {
     pub fn removals(&self) -> Vec<Removal> {
         let mut removals = losses::removals(&self.file, &self.changes);
         for plan in self.deploys() {
-            let parts = consent::removed_parts(&plan.all_findings());
+            let parts = removed_parts(&plan.all_findings());
             let names = parts.into_iter().map(|part| format!("{part} of app {}", plan.app));
             removals.extend(names.map(|name| Removal { name, before: String::new(), path: Vec::new() }));
         }
@@ -259,17 +260,13 @@ impl Plan {
     }
 
     /// As a deploy does, asks a person before anything is removed.
-    pub fn confirm(&self, out: &Out, answers: &Answers) -> anyhow::Result<()> {
-        answers.check_all(out, self.deploys())?;
-        for plan in self.deploys() {
-            answers.confirm(out, plan).map_err(|error| error.context(plan.app.clone()))?;
-        }
+    pub fn confirm(&self, out: &Out, driver: &Driver) -> anyhow::Result<()> {
+        driver.confirm_all(&Vec::from_iter(self.deploys()))?;
 
         if !confirm::is_interactive(out) {
-            let mut resets = losses::resets(&self.file, &self.changes);
-            resets.retain(|finding| finding.lacks_consent(&answers.accepted));
+            let resets = losses::resets(&self.file, &self.changes);
             resets.iter().for_each(|finding| out.note(plain(&finding.to_note())));
-            return Ok(answers.check(resets)?);
+            return driver.require_consent(resets);
         }
 
         let removals = losses::removals(&self.file, &self.changes);

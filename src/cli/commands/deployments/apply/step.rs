@@ -3,17 +3,19 @@
 use super::ApplyArguments;
 use super::cluster::leftovers::short_name;
 use super::order::ManifestFile;
-use crate::client::{Client, request, request_within};
-use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
+use crate::client::{Client, request};
+use crate::commands::deployments::deploy::SourceArguments;
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::request_of;
 use crate::commands::deployments::deploy_watch::{self, Rollout};
-use crate::commands::deployments::preflight::{self, Preflight};
+use crate::commands::deployments::frontend::{self, Driver, Preflight};
 use crate::commands::images::build::working_revision;
 use crate::commands::projects::manage::{app_of, list_apps};
+use crate::commands::projects::step::rollout_of;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, plain};
 use anyhow::Context;
+use nodectl_driver::{Action, Shown, adopt_plan};
 use nodectl_model::finding::{self, Finding, Level};
 use nodectl_proto::v1::assumed_change::Kind;
 use nodectl_proto::v1::deploy_request::Source;
@@ -24,19 +26,6 @@ use nodectl_proto::v1::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::sync::Arc;
-
-/// The action that brings an app to its manifest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
-    Keep,
-    Deploy,
-    /// The app has changes, but deploying them would start it.
-    Stopped,
-    /// The planned release is already being rolled out, for example by an interrupted `apply`.
-    Follow {
-        deployment: u64,
-    },
-}
 
 pub(super) struct Step {
     pub file: ManifestFile,
@@ -73,17 +62,19 @@ pub(super) async fn plan_all(
     out: &Out,
 ) -> anyhow::Result<Vec<Step>> {
     let failed = |subject: &str| format!("could not plan {subject}, so nothing was deployed");
-    let preflight = preflight(files, earlier, args, out);
+    let driver = frontend::driver(client, out, args.answers());
+    let preflight = preflight(files, earlier, args, driver.clone());
     let mut waiting = Vec::new();
     for file in files {
         let status = earlier.start.apps.iter().find(|status| app_of(status) == file.app());
         let prepared = Step::prepare(file, status, earlier, &preflight, args, client, out).await;
         let subject =
-            if prepared.as_ref().is_err_and(preflight::is_refusal) { "the apps" } else { file.app() };
+            if prepared.as_ref().is_err_and(frontend::is_refusal) { "the apps" } else { file.app() };
         waiting.push(prepared.with_context(|| failed(subject))?);
     }
 
-    let plans = plan_batch(&waiting, earlier, args, client, out).await.with_context(|| failed("the apps"))?;
+    let requests = earlier.deploys.iter().chain(waiting.iter().map(|step| &step.request)).cloned().collect();
+    let plans = driver.plan_all(requests, &earlier.changes).await.with_context(|| failed("the apps"))?;
     let mut plans = plans.into_iter().filter(|plan| files.iter().any(|file| file.app() == plan.app));
     // The builds may have taken minutes.
     let mut apps = statuses(client).await?;
@@ -95,7 +86,7 @@ pub(super) async fn plan_all(
         let mut step = waiting.remove(index.unwrap_or(0));
 
         let app = apps.remove(&plan.app).and_then(|status| status.app);
-        step.adopt(plan, &app.unwrap_or_default()).with_context(|| failed(step.file.app()))?;
+        step.adopt(plan, &app.unwrap_or_default(), &driver).with_context(|| failed(step.file.app()))?;
         steps.push(step);
     }
 
@@ -103,7 +94,12 @@ pub(super) async fn plan_all(
 }
 
 /// The plan of all apps that precedes the first build.
-fn preflight(files: &[ManifestFile], earlier: &Earlier, args: &ApplyArguments, out: &Out) -> Arc<Preflight> {
+fn preflight(
+    files: &[ManifestFile],
+    earlier: &Earlier,
+    args: &ApplyArguments,
+    driver: Driver,
+) -> Arc<Preflight> {
     let request_of = |file: &ManifestFile| DeployRequest {
         source: Some(Source::Manifest(ManifestSource {
             file_name: file.path.display().to_string(),
@@ -115,10 +111,8 @@ fn preflight(files: &[ManifestFile], earlier: &Earlier, args: &ApplyArguments, o
         discard_edits: args.discard_edits,
         ..DeployRequest::default()
     };
-    let batch: Vec<DeployRequest> =
-        earlier.deploys.iter().cloned().chain(files.iter().map(request_of)).collect();
-    let first = batch.first().cloned().unwrap_or_default();
-    Preflight::new(DeployRequest { batch, assumed: earlier.changes.clone(), ..first }, args.answers(), out)
+    let batch = earlier.deploys.iter().cloned().chain(files.iter().map(request_of)).collect();
+    driver.preflight_all(batch, &earlier.changes)
 }
 
 fn environment_context(file: &ManifestFile, args: &ApplyArguments) -> Option<EnvironmentContext> {
@@ -128,21 +122,6 @@ fn environment_context(file: &ManifestFile, args: &ApplyArguments) -> Option<Env
 
 async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<String, AppStatus>> {
     Ok(list_apps(client).await?.apps.into_iter().map(|status| (app_of(&status).to_owned(), status)).collect())
-}
-
-/// Returns a plan for each deploy, in the order in which to perform them.
-async fn plan_batch(
-    steps: &[Step],
-    earlier: &Earlier,
-    args: &ApplyArguments,
-    client: &Client,
-    out: &Out,
-) -> anyhow::Result<Vec<PlanReply>> {
-    let batch: Vec<DeployRequest> =
-        earlier.deploys.iter().cloned().chain(steps.iter().map(Step::plan_request)).collect();
-    let Some(first) = batch.first().cloned() else { return Ok(Vec::new()) };
-    let message = DeployRequest { batch, assumed: earlier.changes.clone(), ..first };
-    Ok(deploy_plan::fetch(client, out, message, &args.answers()).await?.batch)
 }
 
 impl Step {
@@ -210,31 +189,23 @@ impl Step {
         })
     }
 
-    /// Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
-    fn plan_request(&self) -> DeployRequest {
-        DeployRequest { force: true, ..self.request.clone() }
-    }
-
     /// Takes the app's plan from the batch.
-    fn adopt(&mut self, plan: PlanReply, app: &App) -> anyhow::Result<()> {
+    fn adopt(&mut self, plan: PlanReply, app: &App, driver: &Driver) -> anyhow::Result<()> {
         for giver in &plan.takes_routes_from {
             self.notes.push(format!("{} takes over routes from {giver}", plan.app));
         }
-        self.request.takes_routes_from.clone_from(&plan.takes_routes_from);
-        // This plan is confirmed before the deploy. The server refuses a finding that only a later one has.
-        self.request.accept_plan(&plan);
-        self.request.use_planned_image(&plan);
+        adopt_plan(&mut self.request, &plan);
         self.tag_refusal.clone_from(&plan.tag_refusal);
         self.plan = plan;
-        self.decide(app)
+        self.decide(app, driver)
     }
 
     /// Plans in the present state.
-    async fn plan_alone(&mut self, client: &Client) -> anyhow::Result<()> {
-        let message = request(self.plan_request());
-        self.plan = client.apps().await?.plan(message).await.map_err(from_status)?.into_inner();
+    async fn plan_alone(&mut self, driver: &Driver, client: &Client) -> anyhow::Result<()> {
+        // Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
+        self.plan = driver.plan(DeployRequest { force: true, ..self.request.clone() }).await?;
         if self.is_new() {
-            return self.decide(&App::default());
+            return self.decide(&App::default(), driver);
         }
 
         let query = StatusRequest { target: self.plan.app.clone(), ..StatusRequest::default() };
@@ -242,7 +213,7 @@ impl Step {
             client.apps().await?.status(request(query)).await.map_err(from_status)?.into_inner();
         let reply = replies.message().await.map_err(from_status)?.unwrap_or_default();
         let app = reply.apps.into_iter().find_map(|status| status.app).unwrap_or_default();
-        self.decide(&app)
+        self.decide(&app, driver)
     }
 
     /// An app that was stopped during its first rollout has nothing to compare with either.
@@ -251,14 +222,14 @@ impl Step {
     }
 
     /// Chooses the action from the plan and the app's present state.
-    fn decide(&mut self, app: &App) -> anyhow::Result<()> {
+    fn decide(&mut self, app: &App, driver: &Driver) -> anyhow::Result<()> {
         if self.is_new() {
             self.action = Action::Deploy;
             return Ok(());
         }
 
         self.is_stopped = app.stopped;
-        self.action = choose_action(&self.plan, app, &self.request)?;
+        self.action = driver.choose_action(&self.plan, app, &self.request)?;
         if self.request.reset_scale && !app.scale.is_empty() {
             let counts: Vec<String> =
                 app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
@@ -298,14 +269,19 @@ impl Step {
     }
 
     /// Plans again, now that the apps before this one are deployed.
-    pub async fn refresh(&mut self, accepts_unplaced: bool, client: &Client) -> anyhow::Result<()> {
+    pub async fn refresh(
+        &mut self,
+        accepts_unplaced: bool,
+        driver: &Driver,
+        client: &Client,
+    ) -> anyhow::Result<()> {
         // A plan would count a stopped app against the quota.
         if self.is_stopped {
             return Ok(());
         }
 
         let was_unplaced = !self.plan.unplaced.is_empty();
-        self.plan_alone(client).await?;
+        self.plan_alone(driver, client).await?;
         if self.action != Action::Deploy || self.plan.unplaced.is_empty() || was_unplaced || accepts_unplaced
         {
             return Ok(());
@@ -334,15 +310,13 @@ impl Step {
     }
 
     /// Returns when the rollout has ended.
-    pub async fn execute(&self, client: &Client, out: &Out) -> anyhow::Result<ExitCode> {
+    pub async fn execute(&self, driver: &Driver, client: &Client, out: &Out) -> anyhow::Result<ExitCode> {
         match self.action {
             Action::Keep | Action::Stopped => Ok(ExitCode::SUCCESS),
             Action::Deploy => {
-                let message = request_within(self.request.clone(), DEPLOY_WITHIN);
-                let reply = client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner();
-                let is_new = |note: &&String| !self.plan.notes.contains(note);
-                let notes: Vec<String> = reply.notes.iter().filter(is_new).cloned().collect();
-                deploy::follow_started(out, client, reply, &notes, "deploying", false, true).await
+                let shown = Shown { notes: self.plan.notes.clone(), ..Shown::default() };
+                let reply = driver.send(&self.request, &shown).await?;
+                deploy_watch::follow(out, client, &rollout_of(reply), true).await
             }
             Action::Follow { deployment } => {
                 let (app, release) = (self.plan.app.clone(), self.plan.release);
@@ -350,66 +324,6 @@ impl Step {
                 let rollout = Rollout { app, release, deployment, urls: Vec::new(), inside: Vec::new() };
                 deploy_watch::follow(out, client, &rollout, true).await
             }
-        }
-    }
-}
-
-pub(crate) fn choose_action(plan: &PlanReply, app: &App, message: &DeployRequest) -> Result<Action, Failure> {
-    let resets_scale = message.reset_scale && !app.scale.is_empty();
-    let is_target = plan.reused && app.target == Some(plan.release) && !resets_scale;
-    match app.deployment {
-        Some(deployment) if is_target => Ok(Action::Follow { deployment }),
-        Some(_) if !message.force => {
-            Err(Failure::new(format!("another release of {} is being deployed", plan.app)).hint(format!(
-                "wait for it with `nodectl status {} --watch`; `deploy` and `apply` can supersede it \
-                 with --force",
-                plan.app
-            )))
-        }
-        None if is_target && app.serving == app.target => Ok(Action::Keep),
-        None if app.stopped => Ok(Action::Stopped),
-        _ => Ok(Action::Deploy),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn deploy_is_skipped_only_if_the_planned_release_is_serving() {
-        let plan = PlanReply { release: 2, reused: true, ..PlanReply::default() };
-        for (serving, target, deployment, force, expected) in [
-            (2, 2, None, false, Some(Action::Keep)),
-            (1, 1, None, false, Some(Action::Deploy)),
-            // Failed rollouts without `auto_revert`.
-            (1, 2, None, false, Some(Action::Deploy)),
-            (2, 3, None, false, Some(Action::Deploy)),
-            (1, 2, Some(7), false, Some(Action::Follow { deployment: 7 })),
-            (2, 3, Some(7), false, None),
-            (2, 3, Some(7), true, Some(Action::Deploy)),
-        ] {
-            let app = App { serving: Some(serving), target: Some(target), deployment, ..App::default() };
-            let message = DeployRequest { force, ..DeployRequest::default() };
-            assert_eq!(choose_action(&plan, &app, &message).ok(), expected, "{app:?}");
-        }
-    }
-
-    #[test]
-    fn stopped_app_is_never_deployed_and_a_scale_is_reset_only_on_request() {
-        for (reused, stopped, is_scaled, reset_scale, expected) in [
-            (true, true, false, false, Action::Keep),
-            (false, true, false, false, Action::Stopped),
-            (true, true, true, true, Action::Stopped),
-            (true, false, true, false, Action::Keep),
-            (true, false, false, true, Action::Keep),
-            (true, false, true, true, Action::Deploy),
-        ] {
-            let plan = PlanReply { release: 2, reused, ..PlanReply::default() };
-            let scale = is_scaled.then(|| ("web".to_owned(), 2)).into_iter().collect();
-            let app = App { serving: Some(2), target: Some(2), stopped, scale, ..App::default() };
-            let message = DeployRequest { reset_scale, ..DeployRequest::default() };
-            assert_eq!(choose_action(&plan, &app, &message).ok(), Some(expected), "{app:?}");
         }
     }
 }

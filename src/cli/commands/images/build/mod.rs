@@ -127,7 +127,7 @@ pub struct BuildOptions {
     pub deploy_environment: Box<v1::BuildEnvironment>,
     /// Runs before the first build of a command.
     #[arg(skip)]
-    pub preflight: Option<Arc<crate::commands::deployments::preflight::Preflight>>,
+    pub preflight: Option<Arc<crate::commands::deployments::frontend::Preflight>>,
     /// Build secrets that are already read, by id.
     #[arg(skip)]
     pub secret_values: BTreeMap<String, bytes::Bytes>,

@@ -55,7 +55,7 @@ impl SharedBuild {
             return Ok(known.clone());
         }
         if let Some(preflight) = &options.preflight {
-            Box::pin(preflight.check(client)).await?;
+            Box::pin(preflight.check()).await?;
         }
         let image = submit(client, spec, context, limits).await?.image;
         Ok(self.image.get_or_init(|| image).clone())

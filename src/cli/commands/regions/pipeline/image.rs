@@ -1,11 +1,9 @@
 //! Finds or builds the pipeline's image in the first step's cluster.
 
 use super::Pipeline;
-use crate::commands::deployments::consent::Answers;
 use crate::commands::deployments::deploy_method::site_dir;
-use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::build_site;
-use crate::commands::deployments::preflight::Preflight;
+use crate::commands::deployments::frontend;
 use crate::commands::deployments::site::Folder;
 use crate::commands::images::build::{self, Project};
 use crate::commands::images::image::short_digest;
@@ -13,6 +11,7 @@ use crate::commands::images::image_transfer::pull_for_deploy;
 use crate::failure::Failure;
 use crate::output::Out;
 use crate::target::MANIFEST;
+use nodectl_driver::Answers;
 use nodectl_project::pipeline::fingerprint;
 use nodectl_project::pipeline::tags::IMAGE_PREFIX;
 use nodectl_proto::v1;
@@ -87,6 +86,8 @@ impl Source {
     pub async fn obtain(&self, pipeline: &Pipeline, rebuild: bool, out: &Out) -> anyhow::Result<Image> {
         let first = pipeline.first();
         let (client, mut notes) = (&first.client, Vec::new());
+        // Each step asks for its own consents, when it is reached.
+        let driver = frontend::driver(client, out, Answers::of_yes(true));
         let image = match (self, self.find(pipeline).await?.filter(|_| !rebuild)) {
             (Source::Named(name), _) => {
                 let deploy = v1::DeployRequest { image_override: Some(name.clone()), ..Default::default() };
@@ -96,7 +97,7 @@ impl Source {
                     // A plan follows the tag.
                     let mut message = first.deploy_request(name, true);
                     message.set_tag_policy(v1::TagPolicy::Follow);
-                    plan = deploy_plan::fetch(client, out, message, &Answers::of_yes(true)).await?;
+                    plan = driver.plan(message).await?;
                     notes.extend(Some(plan.tag_warning).filter(|warning| !warning.is_empty()));
                 }
                 let image = self.find(pipeline).await?;
@@ -118,9 +119,8 @@ impl Source {
                     v1::ManifestSource { file_name: first.file_name.clone(), text: first.text.clone() };
                 options.deploy_environment.manifest = Some(manifest);
                 options.deploy_environment.name = first.destination.environment.clone().unwrap_or_default();
-                // Each step asks for its own consents, when it is reached.
                 let request = first.deploy_request(nodectl_proto::UNBUILT_IMAGE, true);
-                options.preflight = Some(Preflight::new(request, Answers::of_yes(true), out));
+                options.preflight = Some(driver.preflight(request));
                 self.image(build::for_deploy(client, project, &options, first.app(), &mut notes).await?)
             }
         };

@@ -7,14 +7,14 @@ use super::review::reviewed_image;
 use super::target::Target;
 use super::{Pipeline, RunArguments};
 use crate::advice::{Selection, with_client};
-use crate::client::request_within;
-use crate::commands::deployments::consent::Answers;
-use crate::commands::deployments::deploy::{DEPLOY_WITHIN, follow_started};
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_watch::{self, Rollout};
+use crate::commands::deployments::frontend::{self, Driver};
 use crate::commands::images::image::short_digest;
-use crate::failure::{Failure, from_status};
+use crate::commands::projects::step::rollout_of;
+use crate::failure::Failure;
 use crate::output::{Out, Tone, units};
+use nodectl_driver::Answers;
 use nodectl_project::pipeline::tags::IMAGE_PREFIX;
 use nodectl_project::pipeline::{Progress, Step};
 use nodectl_proto::v1::PlanReply;
@@ -137,9 +137,13 @@ impl Run<'_> {
             &format!("app {} in context {}", target.app(), target.destination.context),
         )?;
 
+        let driver = frontend::driver(&target.client, out, Answers::of_yes(self.args.yes));
         let prepare = async {
             self.provide_image(target).await?;
-            target.plan(&self.image.digest).await
+            // Without `force`, a rollout in progress would refuse the plan.
+            let plan = driver.plan(target.deploy_request(&self.image.digest, true)).await?;
+            let progress = target.progress(&plan).await?;
+            Ok((plan, progress))
         };
         let (plan, progress) = target.while_reachable(timeout, prepare).await?;
         let code = match progress {
@@ -159,11 +163,7 @@ impl Run<'_> {
                     .while_reachable(timeout, deploy_watch::follow(out, &target.client, &rollout, false))
                     .await?
             }
-            Progress::Pending => {
-                deploy_plan::show(out, &plan, &plan.notes)?;
-                Answers::of_yes(self.args.yes).confirm(out, &plan)?;
-                target.while_reachable(timeout, self.roll_out(target, &plan)).await?
-            }
+            Progress::Pending => Box::pin(self.roll_out(target, &plan, &driver)).await?,
         };
 
         self.has_changes.store(true, Ordering::Relaxed);
@@ -205,16 +205,18 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn roll_out(&self, target: &Target, confirmed: &PlanReply) -> anyhow::Result<ExitCode> {
-        let mut message = target.deploy_request(&self.image.digest, self.args.force);
-        message.may_roll_back = !self.args.run_release_command;
-        message.accept_plan(confirmed);
-        let message = request_within(message, DEPLOY_WITHIN);
-        let reply = target.client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner();
-        let notes: Vec<String> =
-            reply.notes.iter().filter(|it| !confirmed.notes.contains(it)).cloned().collect();
-        // A handler for Ctrl-C would stay installed for the later steps, so the signal keeps its default.
-        follow_started(&self.out, &target.client, reply, &notes, "deploying", false, false).await
+    async fn roll_out(&self, target: &Target, plan: &PlanReply, driver: &Driver) -> anyhow::Result<ExitCode> {
+        let mut request = target.deploy_request(&self.image.digest, self.args.force);
+        request.may_roll_back = !self.args.run_release_command;
+        // Outside the timeout, since it may wait for a person.
+        let shown = driver.approve(&mut request, plan, Vec::new()).await?;
+
+        let work = async {
+            let rollout = rollout_of(driver.send(&request, &shown).await?);
+            // A handler for Ctrl-C would stay installed for the later steps, so the signal keeps its default.
+            deploy_watch::follow(&self.out, &target.client, &rollout, false).await
+        };
+        target.while_reachable(self.args.cluster_timeout, work).await
     }
 
     async fn approve(&self, position: usize, name: &str) -> anyhow::Result<()> {

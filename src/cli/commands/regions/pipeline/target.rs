@@ -59,16 +59,21 @@ impl Target {
         }
     }
 
-    /// Plans a deploy of an image that the cluster has.
+    /// Plans a deploy of an image that the cluster has, and prints nothing.
     pub async fn plan(&self, digest: &str) -> anyhow::Result<(v1::PlanReply, Progress)> {
         // Without `force`, a rollout in progress would refuse the plan.
         let message = request(self.deploy_request(digest, true));
         let plan = self.client.apps().await?.plan(message).await.map_err(from_status)?.into_inner();
+        let progress = self.progress(&plan).await?;
+        Ok((plan, progress))
+    }
+
+    /// How far the app is with the release of `plan`.
+    pub async fn progress(&self, plan: &v1::PlanReply) -> anyhow::Result<Progress> {
         let app = self.status().await?.and_then(|status| status.app);
         let releases =
             app.map(|app| Releases { serving: app.serving, target: app.target, deployment: app.deployment });
-        let progress = Progress::of(plan.reused.then_some(plan.release), releases.unwrap_or_default());
-        Ok((plan, progress))
+        Ok(Progress::of(plan.reused.then_some(plan.release), releases.unwrap_or_default()))
     }
 
     /// `None` if the app does not exist.
