@@ -5,7 +5,8 @@ use super::client::{Client, request_within};
 use super::commands::deployments::deploy::DEPLOY_WITHIN;
 use super::commands::deployments::deploy_plan::{prompt_yes_no, show_differences};
 use super::failure::{Failure, from_status};
-use super::output::{Out, OutputArguments, Tone, plain, say};
+use super::output::{Out, OutputArguments, Tone, plain, say, say_note};
+use nodectl_model::finding::Finding;
 use nodectl_proto::raw::PLAN_KEY;
 use nodectl_proto::rpc::Method;
 use nodectl_proto::v1::{self, dry_runs_client::DryRunsClient};
@@ -81,7 +82,7 @@ async fn dry_run(client: &Client, method: &str, request: Vec<u8>) -> anyhow::Res
 
 fn show(dry_run: &v1::DryRun) -> anyhow::Result<()> {
     for effect in &dry_run.effects {
-        say(if effect.starts_with("warning: ") { Tone::Warn } else { Tone::Plain }, &plain(effect));
+        say_note(Tone::Plain, &plain(effect));
     }
 
     let out = Out::new(OutputArguments::default());
@@ -111,7 +112,6 @@ pub fn require(prompt: &str) -> anyhow::Result<()> {
 /// Prints warnings to standard error, also when the output is JSON.
 pub fn warn(warnings: &[String]) {
     for warning in warnings {
-        let text = warning.strip_prefix("warning: ").unwrap_or(warning);
-        say(Tone::Warn, &format!("warning: {}", plain(text)));
+        say(Tone::Warn, &format!("warning: {}", plain(&Finding::of_note("", warning).text)));
     }
 }

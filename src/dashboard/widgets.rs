@@ -2,6 +2,7 @@
 
 use super::states::{State, Tone};
 use maud::{Html, html};
+use nodectl_model::finding::{Finding, Level};
 use nodectl_proto::v1;
 use tonic::Status;
 
@@ -79,11 +80,11 @@ pub(super) fn prose(text: &str) -> Html {
 }
 
 pub(super) fn is_warning(line: &str) -> bool {
-    line.starts_with("warning: ")
+    Finding::of_note("", line).level == Level::Warning
 }
 
 pub(super) fn as_warning(text: &str) -> String {
-    format!("warning: {}", text.trim_start_matches("warning: "))
+    Finding { level: Level::Warning, ..Finding::of_note("", text) }.to_note()
 }
 
 /// The lines of a result, with its warnings as banners.

@@ -9,6 +9,7 @@ pub(super) mod units;
 use crate::advice;
 use clap::{Args, ValueEnum};
 use nodectl_driver::child::Event;
+use nodectl_model::finding::{Finding, Level};
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
 use unicode_width::UnicodeWidthStr;
@@ -199,7 +200,7 @@ impl Out {
     pub fn note(&self, text: impl AsRef<str>) {
         let text = text.as_ref();
         if !self.is_json() && !session::is_repeated(text) {
-            say(if text.starts_with("warning:") { Tone::Warn } else { Tone::Dim }, text);
+            say_note(Tone::Dim, text);
         }
     }
 
@@ -216,6 +217,17 @@ pub fn print_warnings(warnings: &[String]) {
     for warning in warnings {
         say(Tone::Warn, &format!("warning: {warning}"));
     }
+}
+
+/// The text of a warning in a list of notes. `None` for any other note.
+pub fn warning_in(note: &str) -> Option<String> {
+    let finding = Finding::of_note("", note);
+    (finding.level == Level::Warning).then_some(finding.text)
+}
+
+/// Prints a note in `tone`, unless it is a warning, which has its own.
+pub fn say_note(tone: Tone, note: &str) {
+    say(if warning_in(note).is_some() { Tone::Warn } else { tone }, note);
 }
 
 /// A line on standard error, whatever the format. A server's child process also reports a warning as an event.

@@ -5,6 +5,7 @@ use crate::wording::for_browser;
 use crate::{http, widgets};
 use ::http::{Response, StatusCode};
 use maud::{Html, html};
+use nodectl_model::finding::Finding;
 use nodectl_proto::v1::{self, rolled_app::What};
 use serde_json::{Value, json};
 use tonic::body::Body;
@@ -68,7 +69,7 @@ fn describe_rollout(rolled: &v1::RolledApp) -> String {
 fn append(mut message: String, remarks: &[String], shown: &str) -> String {
     let plain = |text: &str| for_browser(text).replace('`', "");
     for remark in remarks {
-        let text = plain(remark.trim_start_matches("warning: "));
+        let text = plain(&Finding::of_note("", remark).text);
         let known = plain(&format!("{message}\n{shown}"));
         if !text.lines().all(|line| known.contains(line.trim())) {
             message = format!("{message}\n{remark}");

@@ -35,7 +35,7 @@ pub(crate) fn add_effects(sentences: impl IntoIterator<Item = String>) {
 
 /// For warnings that the reply lacks. They are no part of the fingerprint.
 pub(crate) fn add_warnings(warnings: impl IntoIterator<Item = String>) {
-    let prefixed = |text: String| format!("warning: {}", text.trim_start_matches("warning: "));
+    let prefixed = |text: String| Finding { level: Level::Warning, ..Finding::of_note("", &text) }.to_note();
     change(|forecast| forecast.warnings.extend(warnings.into_iter().map(prefixed)));
 }
 

@@ -3,6 +3,7 @@
 use crate::public::workloads::storage::volume_data::{check_destination, existing, location};
 use crate::public::workloads::storage::volume_move::{companion_notes, plan_move};
 use crate::{Api, Fault};
+use nodectl_model::finding::{Finding, Level};
 use nodectl_model::operation::{Plan, VolumeMove};
 use nodectl_operations::volume_move::check_may_stop;
 use nodectl_proto::v1;
@@ -43,7 +44,8 @@ pub(crate) async fn run(api: &Api, request: v1::VolumeLocation) -> Result<v1::Vo
         if ended.status != nodectl_model::operation::Status::Done {
             return Err(Fault::Conflict(ended.error()).into());
         }
-        location.notes.extend(ended.notes.into_iter().filter(|note| note.starts_with("warning: ")));
+        let is_warning = |note: &String| Finding::of_note("", note).level == Level::Warning;
+        location.notes.extend(ended.notes.into_iter().filter(is_warning));
         return Ok(location);
     }
     Err(crate::stream::stopped().into())

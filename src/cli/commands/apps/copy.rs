@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::client::upload::{TransferBar, spawn_upload};
 use crate::failure::{Failure, from_status};
-use crate::output::{Out, OutputArguments, Tone, plain, say, units};
+use crate::output::{Out, OutputArguments, Tone, plain, say, units, warning_in};
 use crate::target::{Target, choose_app, parse_target};
 use bytes::Bytes;
 use clap::Args;
@@ -215,7 +215,7 @@ async fn follow(
 
     let messages = String::from_utf8_lossy(&messages);
     let (warnings, errors): (Vec<&str>, Vec<&str>) =
-        messages.lines().partition(|line| line.starts_with("warning: "));
+        messages.lines().partition(|line| warning_in(line).is_some());
     warnings.iter().for_each(|warning| say(Tone::Warn, &plain(warning)));
     match (status, errors.last()) {
         (Some(0), _) => Ok(received_bytes),

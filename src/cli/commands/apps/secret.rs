@@ -269,7 +269,7 @@ async fn import(mut args: ImportArguments, client: Client) -> anyhow::Result<Exi
     let (reply, dry_run) = (reply.into_inner(), args.roll.dry_run);
     if out.is_json() {
         let apps = reply.apps.iter().map(RolledView::new).collect();
-        super::config::warn_of_skipped(&reply.notes);
+        super::config::show_warnings(&reply.notes);
         out.json_line(&ImportView {
             changed: reply.changed,
             variables: reply.changed_variables,

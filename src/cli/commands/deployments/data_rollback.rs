@@ -4,7 +4,7 @@ use crate::client::operation::Follower;
 use crate::client::{Client, request};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
-use crate::output::{Out, Tone, plain, say, units};
+use crate::output::{Out, Tone, plain, say_note, units};
 use nodectl_proto::rpc;
 use nodectl_proto::v1::data_rollbacks_client::DataRollbacksClient;
 use nodectl_proto::v1::{DataRollbackPlan, Operation, RollbackRequest};
@@ -38,7 +38,7 @@ pub(super) async fn run(
         service.start(consent.attach(request(message))).await
     } else {
         for note in &plan.notes {
-            say(if note.starts_with("warning: ") { Tone::Warn } else { Tone::Plain }, &plain(note));
+            say_note(Tone::Plain, &plain(note));
         }
         if !options.has_consent {
             let refusal = Failure::new("not rolled back: this sets writes aside, which needs consent");

@@ -13,7 +13,7 @@ use crate::commands::images::build;
 use crate::commands::images::image::watch_load;
 use crate::commands::images::image_transfer::pull_for_deploy;
 use crate::failure::{Failure, from_status};
-use crate::output::Out;
+use crate::output::{Out, warning_in};
 use nodectl_driver::Answers;
 use nodectl_model::manifest::parse;
 use nodectl_project::label::some_of;
@@ -189,7 +189,7 @@ async fn prepare(
     let built_directory = directory.filter(|_| message.is_built && !options.reuse_unchanged);
     let commit_subject = built_directory.and_then(|dir| build::commit_subject(&options, &dir));
 
-    let of_upload = notes.iter().filter_map(|note| note.strip_prefix("warning: ")).map(str::to_owned);
+    let of_upload = notes.iter().filter_map(|note| warning_in(note));
     message.checkout = Some(v1::AppSource {
         warnings: args.checkout.warnings.iter().cloned().chain(of_upload).collect(),
         commit_subject: commit_subject.unwrap_or_default(),

@@ -3,7 +3,7 @@
 use crate::client::{Channel, Client, request};
 use crate::commands::apps::secret::read_value_for;
 use crate::failure::{Failure, from_status, may_pass};
-use crate::output::{Cell, Out, OutputArguments, Table, Tone, plain, say, units};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, plain, say, say_note, units};
 use crate::target::{choose_app, parse_app};
 use clap::{ArgGroup, Args, Subcommand, ValueHint};
 use nodectl_project::dotenv;
@@ -165,7 +165,7 @@ pub async fn run(verb: DependencyVerb, client: Client) -> anyhow::Result<ExitCod
         out.line("nothing changed")?;
     }
     for note in &reply.notes {
-        say(if note.starts_with("warning: ") { Tone::Warn } else { Tone::Dim }, &plain(note));
+        say_note(Tone::Dim, &plain(note));
     }
 
     Ok(ExitCode::SUCCESS)

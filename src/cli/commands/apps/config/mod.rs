@@ -7,7 +7,7 @@ pub(super) use values::read_variables;
 use crate::client::{Client, request};
 use crate::commands::deployments::redeploy::{self, RollArguments, RolledView};
 use crate::failure::{Failure, from_status};
-use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, print_warnings, units, warning_in};
 use crate::target::{choose_app, parse_app, parse_set};
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{
@@ -215,11 +215,9 @@ async fn change(
     send_change(args, ChangeConfigRequest { set, unset, ..Default::default() }, client).await
 }
 
-/// JSON output has no notes, but a variable that an import skipped must not go unnoticed.
-pub(super) fn warn_of_skipped(notes: &[String]) {
-    for note in notes.iter().filter(|note| note.starts_with("warning: skipping")) {
-        crate::output::say(crate::output::Tone::Warn, note);
-    }
+/// JSON output has no notes, but a warning, such as of a variable that an import skipped, must not go unnoticed.
+pub(super) fn show_warnings(notes: &[String]) {
+    print_warnings(&Vec::from_iter(notes.iter().filter_map(|note| warning_in(note))));
 }
 
 async fn send_change(
@@ -239,7 +237,7 @@ async fn send_change(
     let message = ChangeConfigRequest { key: Some(key.clone()), roll: Some(requested.request()), ..message };
     let reply = client.config().await?.change(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
-        warn_of_skipped(&reply.notes);
+        show_warnings(&reply.notes);
         out.json_line(&ChangeView {
             changed: reply.changed,
             variables: reply.changed_variables,

@@ -4,6 +4,7 @@ use super::binary::{Binary, architecture_of_machine};
 use super::member::{MemberFlags, quoted};
 use super::ssh::{Destination, Reply, Session, SshArguments};
 use crate::commands::nodes::service::{UNIT_PATH, data_dir_of};
+use crate::output::warning_in;
 use anyhow::{Context, bail};
 use nodectl_model::cluster::addresses::DETECTED_LABEL;
 use nodectl_model::ids::NodeName;
@@ -295,9 +296,8 @@ impl Machine {
         let output = self.session.check(&join_script(&self.program, server, token, flags)?).await?;
         self.read_node_id().await?;
 
-        let remarks =
-            output.lines().filter_map(|line| line.strip_prefix("warning: ").or(line.strip_prefix("note: ")));
-        Ok(remarks.map(str::to_owned).collect())
+        let remark = |line: &str| warning_in(line).or_else(|| line.strip_prefix("note: ").map(str::to_owned));
+        Ok(output.lines().filter_map(remark).collect())
     }
 
     /// Makes sure that the service of an enrolled node runs. Its binary stays: that is for `nodectl cluster upgrade`.
