@@ -50,7 +50,12 @@ pub fn main() -> ExitCode {
 
 /// Passes an event to the server. Does nothing in any other process.
 pub(crate) fn report(event: Event) -> io::Result<()> {
-    EVENTS.get().map_or(Ok(()), |file| file.append(event))
+    let Some(file) = EVENTS.get() else { return Ok(()) };
+    file.append(match event {
+        Event::Warning(text) => Event::Warning(advice::qualify(&text)),
+        Event::Failed(text) => Event::Failed(advice::qualify(&text)),
+        Event::DryRun(_) => event,
+    })
 }
 
 async fn deploy_commit(commit: Commit, options: Options, client: Client) -> anyhow::Result<ExitCode> {
