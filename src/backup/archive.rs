@@ -53,8 +53,6 @@ pub(crate) fn upload(
     let mut options = BackupOptions::default().no_scan(true);
     options.parent_opts.parents.extend(parent.map(|id| id.to_hex().to_string()));
     options.parent_opts.force = parent.is_none();
-    // rustic_core 0.13 has this inverted: it compares inodes only if told to ignore them.
-    options.parent_opts.ignore_inode = true;
 
     let source =
         Source { items: Mutex::new(Some(items)), tally: Tally::default(), backend: session.0.clone() };
