@@ -5,6 +5,7 @@ use std::fmt::{self, Display, Write};
 use std::time::Duration;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
+use toml_writer::{ToTomlValue, TomlKeyBuilder, TomlStringBuilder, WriteTomlKey};
 
 /// Tables that get one line for each entry, since the parser orders entries by their lines.
 const DOTTED: [&str; 4] = ["env", "where", "cluster", "prefer"];
@@ -243,27 +244,23 @@ struct Key<'a>(&'a str);
 
 impl Display for Key<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_bare = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
-        if !self.0.is_empty() && self.0.chars().all(is_bare) {
-            f.write_str(self.0)
-        } else {
-            write_quoted(f, self.0)
+        match TomlKeyBuilder::new(self.0).as_unquoted() {
+            Some(key) => key.write_toml_key(f),
+            None => write_quoted(f, self.0),
         }
     }
 }
 
-/// Unlike the `toml` crate, this also escapes the controls above 0x7f, which a terminal that shows an export would obey.
+/// Also escapes the controls above 0x7f, which TOML allows, but which a terminal that shows an export would obey.
 fn write_quoted(f: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
-    f.write_char('"')?;
-    for character in text.chars() {
-        match character {
-            '"' | '\\' => write!(f, "\\{character}")?,
-            '\n' => f.write_str("\\n")?,
-            _ if character.is_control() => write!(f, "\\u{:04X}", u32::from(character))?,
-            _ => f.write_char(character)?,
+    for character in TomlStringBuilder::new(text).as_basic().to_toml_value().chars() {
+        if character.is_control() {
+            write!(f, "\\u{:04X}", u32::from(character))?;
+        } else {
+            f.write_char(character)?;
         }
     }
-    f.write_char('"')
+    Ok(())
 }
 
 impl From<&str> for Value {
