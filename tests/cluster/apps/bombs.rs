@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 const PIDS: usize = 64;
 
-/// Its command floods its log once there is a file for it.
+/// Its command floods its log once it reads a line from a pipe. It waits without starting a process, because a shell
+/// that cannot fork exits, and that would end the container while the process bomb is being counted.
 const MANIFEST: &str = r#"
 app = "bomb"
 image = "shop:1"
 
 [process.worker]
-command = ["sh", "-c", "while ! [ -e /tmp/flood ]; do sleep 0.1; done; while :; do echo flood; done"]
+command = ["sh", "-c", "busybox mkfifo /tmp/flood; read line </tmp/flood && while :; do echo flood; done"]
 memory = "64MB"
 pids = 64
 stop = { grace = "0s" }
@@ -67,6 +68,15 @@ fn resource_exhaustion_is_confined_to_its_container() {
             let mut bomb =
                 bomb.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
 
+            // With all processes taken there is none to count them: the host can.
+            let sleepers = || node.processes().values().filter(|line| line.starts_with("sleep 30")).count();
+            if name == "processes" {
+                wait_for("the process bomb", 25, || match sleepers() {
+                    counted if counted > most / 2 => Ok(()),
+                    counted => Err(format!("{counted} processes")),
+                });
+            }
+
             let (begun, mut slowest) = (Instant::now(), Duration::ZERO);
             while begun.elapsed() < Duration::from_secs(2) {
                 let requested_at = Instant::now();
@@ -79,14 +89,13 @@ fn resource_exhaustion_is_confined_to_its_container() {
             assert!(nodes.to_string().contains("\"up\""), "{name}: {nodes}");
             eprintln!("{name}: the slowest answer to the neighbour took {slowest:?}");
 
-            // With all processes taken there is none to count them: the host can.
             let counted = match name {
-                "processes" => node.processes().values().filter(|line| line.starts_with("sleep 30")).count(),
+                "processes" => sleepers(),
                 _ if count.is_empty() => 0,
                 _ => text(&sh(count).stdout).trim().parse().unwrap_or(0),
             };
             assert!(counted <= most, "{name}: {counted}");
-            assert!(name != "processes" || counted > most / 2, "the bomb did not go off: {counted}");
+            assert!(name != "processes" || counted > most / 2, "the bomb has ended: {counted}");
 
             let _ = bomb.kill();
             let _ = bomb.wait();
