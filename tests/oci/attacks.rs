@@ -24,7 +24,10 @@ struct Victim {
 impl Victim {
     fn new(mut scene: Scene) -> Self {
         let binary = scene.path("nodectl");
-        fs::copy(env!("CARGO_BIN_EXE_nodectl"), &binary).expect("a copy");
+        // If this process wrote the copy, another test's fork could inherit the open file, and running it would then
+        // fail with "Text file busy".
+        let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_nodectl")).arg(&binary).status();
+        assert!(copied.expect("cp").success());
         // A dynamically linked binary needs its libraries inside the container.
         for path in ["/lib", "/lib64", "/usr/lib"].into_iter().filter(|path| Path::new(path).exists()) {
             let options = json!(["rbind", "ro"]);
