@@ -3,7 +3,7 @@
 //! (`wrapping.rs`).
 
 use super::wrapping::{self, KeyringKey, PrivateFiles, Unlocked, Wrapping};
-use super::{Authority, Credentials, Error, KeySet, ServerKeys};
+use super::{Authority, Credentials, Error, KeySet, ServerKeys, StorageKey};
 use nodectl_base::{clock, durable};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -187,6 +187,15 @@ impl Keyring {
         }
         let key = self.read(SEALING_KEY)?.as_slice().try_into();
         key.map_err(|_| Error::Damaged { path, problem: "it is not 32 bytes long".into() })
+    }
+
+    /// The key of the state on this node's disk. It derives from the sealing key, which every release keeps when it
+    /// wraps or unwraps a keyring.
+    ///
+    /// # Errors
+    /// As for [`Self::sealing_key`].
+    pub fn storage_key(&self) -> Result<StorageKey, Error> {
+        Ok(StorageKey::derive(&self.sealing_key()?))
     }
 
     /// Stores the CA and the cluster key, which only servers hold.

@@ -15,6 +15,7 @@ mod local_ca;
 pub mod mesh;
 pub mod public;
 mod server_keys;
+mod storage_key;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -27,6 +28,7 @@ pub use identity::{Credentials, Identity, Role, identity_of, validity_of};
 pub use keyring::{ClusterKey, Keyring};
 pub use local_ca::LocalCa;
 pub use server_keys::{KeySet, ServerKeys, SharedKeys};
+pub use storage_key::StorageKey;
 pub use tls::RENEWABLE;
 pub use tls::{
     Expect, Peer, Pinned, Rotating, client_config, joining_config, peer_of, reason, server_config,

@@ -49,6 +49,7 @@ pub use serve::Service;
 pub use storage::snapshot::{read_view, write_view};
 pub use types::Member;
 
+use nodectl_pki::StorageKey;
 use nodectl_pki::mesh::Dialer;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -58,6 +59,8 @@ use std::time::Duration;
 pub struct Config {
     /// A dedicated directory, created if missing and used by one process at a time.
     pub dir: PathBuf,
+    /// Encrypts the log and the snapshots. Only tests and benchmarks have none.
+    pub key: Option<StorageKey>,
     /// This server's RaftId. A new store records it; an existing store must match it.
     pub raft_id: u64,
     /// Whether a new store starts its own cluster. Otherwise it waits for a leader to add it.
@@ -81,6 +84,7 @@ impl Config {
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
+            key: None,
             raft_id: 1,
             bootstrap: true,
             member: Member::default(),

@@ -49,6 +49,7 @@ pub(super) struct Machine {
 impl Machine {
     pub fn new(applied: Applied, hub: Hub, snapshots: Arc<Snapshots>, growth: SnapshotTrigger) -> Self {
         hub.reach(applied.last.map_or(0, |id| id.index));
+        snapshots.encryption.follow_level(applied.view.state.feature_level);
         Self { applied, hub, snapshots, growth }
     }
 
@@ -61,6 +62,7 @@ impl Machine {
             }
             EntryPayload::Normal(command) => {
                 let mut outcome = self.apply_command(entry.log_id.index, command)?;
+                self.snapshots.encryption.follow_level(self.applied.view.state.feature_level);
                 self.growth.add(command);
                 touched.merge(std::mem::take(&mut outcome.touched));
                 Response(Some(outcome))
@@ -159,7 +161,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
         let source = file.clone();
-        let applied = blocking(move || Ok(snapshot::read(&source)?), io::Error::other).await?;
+        let encryption = self.snapshots.encryption.clone();
+        let applied = blocking(move || Ok(snapshot::read(&source, &encryption)?), io::Error::other).await?;
         if applied.meta() != *meta {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -168,6 +171,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
 
         self.snapshots.install(meta.clone(), file).await?;
+        self.snapshots.encryption.follow_level(applied.view.state.feature_level);
         self.applied = applied;
         self.growth.bytes = 0;
         self.hub.replace(self.applied.view.clone());

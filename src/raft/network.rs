@@ -1,12 +1,14 @@
 //! Sends openraft's requests to other servers over the `Raft` service. The server side is in
 //! `serve.rs`.
 
+use super::storage::encryption::Encryption;
 use super::storage::snapshot::SnapshotFile;
 use super::types::{
     Member, TypeConfig, Vote, append_to_wire, log_id_to_wire, optional_log_id, stored_membership_to_wire,
     vote_from_wire, vote_to_wire,
 };
 use futures_util::{Stream, StreamExt};
+use nodectl_base::background::blocking;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::Dialer;
@@ -21,11 +23,11 @@ use openraft::raft::{
 };
 use openraft::{AnyError, OptionalSend, RaftNetworkV2};
 use std::future::Future;
+use std::io::Read;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -50,11 +52,12 @@ pub(super) struct Network {
     dialer: Option<Dialer>,
     /// Response timeout.
     timeout: Duration,
+    encryption: Encryption,
 }
 
 impl Network {
-    pub fn new(dialer: Option<Dialer>, timeout: Duration) -> Self {
-        Self { dialer, timeout }
+    pub fn new(dialer: Option<Dialer>, timeout: Duration, encryption: Encryption) -> Self {
+        Self { dialer, timeout, encryption }
     }
 }
 
@@ -63,6 +66,7 @@ pub(super) struct Peer {
     raft_id: u64,
     channel: Option<Channel>,
     timeout: Duration,
+    encryption: Encryption,
     /// Carries the heartbeats. A call for each would take three packets each way instead of one.
     kept: Option<AppendCall>,
 }
@@ -94,7 +98,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: u64, member: &Member) -> Peer {
         let channel = self.dialer.as_ref().and_then(|dialer| channel(dialer, member));
-        Peer { raft_id: target, channel, timeout: self.timeout, kept: None }
+        Peer {
+            raft_id: target,
+            channel,
+            timeout: self.timeout,
+            encryption: self.encryption.clone(),
+            kept: None,
+        }
     }
 }
 
@@ -290,7 +300,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             hash: bytes::Bytes::copy_from_slice(&snapshot.snapshot.hash),
         };
 
-        let file = tokio::fs::File::open(&snapshot.snapshot.path)
+        let encryption = self.encryption.clone();
+        let path = snapshot.snapshot.path.clone();
+        let file = blocking(move || encryption.open_snapshot(&path), std::io::Error::other)
             .await
             .map_err(|error| NetworkError::new(&AnyError::new(&error)))?;
 
@@ -359,17 +371,22 @@ fn streaming(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
 }
 
 async fn send_chunks(
-    mut file: tokio::fs::File,
+    mut file: Box<dyn Read + Send>,
     head: v1::SnapshotHead,
     chunks: mpsc::Sender<v1::SnapshotChunk>,
     moved: tokio::sync::watch::Sender<()>,
 ) {
     let mut head = Some(head);
     loop {
-        let mut data = vec![0; CHUNK_BYTES];
-        let Ok(read) = file.read(&mut data).await else { return };
-        data.truncate(read);
-        if read == 0 && head.is_none() {
+        let read = move || {
+            let mut data = vec![0; CHUNK_BYTES];
+            let length = file.read(&mut data)?;
+            data.truncate(length);
+            Ok((file, data))
+        };
+        let Ok((rest, data)) = blocking(read, std::io::Error::other).await else { return };
+        file = rest;
+        if data.is_empty() && head.is_none() {
             return;
         }
         let chunk = v1::SnapshotChunk { head: head.take(), data: data.into() };

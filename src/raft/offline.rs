@@ -5,6 +5,7 @@ use super::error::Error;
 use super::hub::View;
 use super::open::{Store, finish, open_store};
 use super::storage::disk::{Disk, Name, Op};
+use super::storage::encryption::Encryption;
 use super::storage::envelope::{Kind, seal};
 use super::storage::parts::{Opened, Parts};
 use super::storage::snapshot::{self, Applied};
@@ -14,6 +15,7 @@ use super::types::{
 use nodectl_model::command::{Action, Command};
 use nodectl_model::ids::{NodeId, RaftId};
 use nodectl_model::time::Timestamp;
+use nodectl_pki::StorageKey;
 use nodectl_proto::v1;
 use openraft::EntryPayload;
 use openraft::vote::{RaftLeaderId, RaftVote};
@@ -41,8 +43,8 @@ pub struct Survivor {
 ///
 /// # Errors
 /// The same as [`super::open()`]. Nothing is changed.
-pub fn examine(dir: &Path) -> Result<Survivor, Error> {
-    let config = Config::new(dir);
+pub fn examine(dir: &Path, key: Option<StorageKey>) -> Result<Survivor, Error> {
+    let config = Config { key, ..Config::new(dir) };
     let store = open_store(&config)?;
     let damaged = |what: String| Error::Damaged { dir: dir.to_owned(), what };
 
@@ -98,6 +100,8 @@ pub struct Seed {
     pub after: Option<After>,
     /// The current time on this machine's clock.
     pub at: Timestamp,
+    /// The key of `node`, which encrypts the store.
+    pub key: StorageKey,
 }
 
 /// The last term and index of a previous store.
@@ -113,7 +117,7 @@ pub struct After {
 /// # Errors
 /// I/O errors. A partially created store is left in place.
 pub fn seed(dir: &Path, seed: Seed) -> Result<u64, Error> {
-    let Seed { mut view, node, address, after, at } = seed;
+    let Seed { mut view, node, address, after, at, key } = seed;
     let before = after.unwrap_or_default();
     let index = view.state.index.max(before.index) + 1;
     let action = Action::Reincarnate { survivor: after.map(|_| node) };
@@ -136,8 +140,10 @@ pub fn seed(dir: &Path, seed: Seed) -> Result<u64, Error> {
 
     let snapshots = dir.join("snapshots");
     fs::create_dir_all(&snapshots).map_err(Error::io(format!("make {}", snapshots.display())))?;
-    let file = snapshot::write(&snapshots, &applied).map_err(Error::io("write the state"))?;
-    let opened = Parts::open(dir, raft_id, Config::new(dir).segment_bytes, false);
+    let encryption = Encryption::new(Some(key));
+    encryption.turn_on();
+    let file = snapshot::write(&snapshots, &applied, &encryption).map_err(Error::io("write the state"))?;
+    let opened = Parts::open(dir, raft_id, Config::new(dir).segment_bytes, false, &encryption);
     let Opened { disk, identity, .. } = opened.map_err(Error::io("make the log"))?;
     let pointers = v1::SnapshotPointers { snapshots: vec![file.to_pointer(applied.last)] };
     let purged = v1::PurgedRecord { log_id: Some(log_id_to_wire(&last)) };

@@ -18,6 +18,7 @@ use super::hub::Hub;
 use super::machine::{Machine, SnapshotTrigger};
 use super::network::Network;
 use super::storage::disk::{Disk, Op};
+use super::storage::encryption::{EncryptedDisk, Encryption};
 use super::storage::envelope::Fault;
 use super::storage::log::LogStore;
 use super::storage::parts::{self, Opened};
@@ -83,6 +84,7 @@ pub(super) struct Store {
     pub disk: Arc<dyn Disk>,
     released: oneshot::Receiver<()>,
     mark: Watermark,
+    encryption: Encryption,
     pub recovered: Recovered,
     pub raft_id: u64,
 }
@@ -121,13 +123,18 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
         return Err(missing());
     }
 
-    let opened = parts::Parts::open(dir, config.raft_id, config.segment_bytes, is_old);
+    let encryption = Encryption::new(config.key.clone());
+    if !is_old {
+        encryption.turn_on();
+    }
+
+    let opened = parts::Parts::open(dir, config.raft_id, config.segment_bytes, is_old, &encryption);
     let Opened { disk, identity, released } = opened.map_err(|e| trouble("open the log", e))?;
-    let disk: Arc<dyn Disk> = Arc::new(disk);
+    let disk: Arc<dyn Disk> = Arc::new(EncryptedDisk { disk, encryption: encryption.clone() });
     let mark = is_old.then(|| Watermark::open(&dir.join("mark"), &identity.store_id)).transpose();
     let mark = mark.map_err(|e| trouble("open the mark", e))?;
     let known = mark.as_ref().map(|mark| mark.known.clone()).unwrap_or_default();
-    let recovered = recover(&*disk, &snapshots, &known).map_err(fault)?;
+    let recovered = recover(&*disk, &snapshots, &known, &encryption).map_err(fault)?;
     if !is_old && (recovered.index.vote.is_some() || recovered.index.last.is_some()) {
         return Err(missing());
     }
@@ -138,7 +145,7 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
     };
     write_version(dir).map_err(|e| trouble("write the version", e))?;
 
-    Ok(Store { lock, disk, released, mark, recovered, raft_id: identity.raft_id })
+    Ok(Store { lock, disk, released, mark, encryption, recovered, raft_id: identity.raft_id })
 }
 
 /// Completes a store that was populated directly, by writing its watermark and version file.
@@ -242,7 +249,7 @@ fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Watermark
 impl Store {
     /// Builds the components that openraft drives, and returns them with the hub and the lock.
     pub(super) fn into_parts(self, config: &Config) -> Result<Parts, Error> {
-        let Store { lock, disk, released, mark, recovered, raft_id } = self;
+        let Store { lock, disk, released, mark, encryption, recovered, raft_id } = self;
         let Recovered { index, applied, snapshots, leftover } = recovered;
         let written = index.last.map_or(0, |id| id.index + 1);
         let purged = index.purged.filter(|_| leftover);
@@ -255,7 +262,7 @@ impl Store {
         }
 
         let hub = Hub::new(applied.view.clone());
-        let snapshots = Arc::new(Snapshots::new(config, queue.clone(), snapshots));
+        let snapshots = Arc::new(Snapshots::new(config, encryption, queue.clone(), snapshots));
         let growth = SnapshotTrigger::new(config.snapshot_every_bytes);
         let too_much = growth.too_much.clone();
         let machine = Machine::new(applied, hub.clone(), snapshots.clone(), growth);
@@ -285,7 +292,7 @@ async fn start(config: Config, store: Store) -> Result<Handle, Error> {
     let settings = Arc::new(engine_config(&config).validate().map_err(|e| failed(e.to_string()))?);
 
     let election = config.election_timeout * 4;
-    let network = Network::new(config.dialer.clone(), election);
+    let network = Network::new(config.dialer.clone(), election, snapshots.encryption.clone());
     let raft = openraft::Raft::<TypeConfig, Machine>::new(raft_id, settings, network, log, machine)
         .await
         .map_err(|e| failed(e.to_string()))?;

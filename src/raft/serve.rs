@@ -4,6 +4,7 @@
 use super::handle::Handle;
 use super::network::MESSAGE_BYTES_MAX;
 use super::silent_leader;
+use super::storage::encryption::SnapshotForm;
 use super::storage::snapshot::SnapshotFile;
 use super::types::{
     SnapshotMeta, TypeConfig, append_from_wire, log_id_to_wire, optional_log_id, stored_membership_from_wire,
@@ -157,7 +158,9 @@ impl Raft for Service {
         // The name is unique because two leaders may briefly send at the same time.
         let temporary =
             self.store.snapshot_dir().join(format!("{name}.{}.new", nodectl_base::clock::random_u128()));
-        let received = receive(&mut chunks, first.data, &temporary, head.size_bytes, hash, &path).await;
+        let form = self.store.inner.snapshots.encryption.snapshot_form();
+        let received =
+            receive(&mut chunks, first.data, &temporary, head.size_bytes, hash, &path, &form).await;
         if received.is_err() {
             let _ = tokio::fs::remove_file(&temporary).await;
         }
@@ -215,6 +218,7 @@ async fn receive(
     size_bytes: u64,
     hash: [u8; 32],
     path: &Path,
+    form: &SnapshotForm,
 ) -> Result<(), Status> {
     let mut file = tokio::fs::File::create(temporary).await.map_err(disk_failure)?;
     let (mut hasher, mut written, mut data) = (blake3::Hasher::new(), 0u64, first);
@@ -224,7 +228,7 @@ async fn receive(
             return Err(malformed("the snapshot is longer than was announced"));
         }
         hasher.update(&data);
-        file.write_all(&data).await.map_err(disk_failure)?;
+        file.write_all(&form.encode(&data)).await.map_err(disk_failure)?;
         match chunks.message().await? {
             Some(chunk) => data = chunk.data,
             None => break,

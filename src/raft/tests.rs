@@ -1,6 +1,7 @@
 //! Tests of the store as a whole.
 
 mod damage;
+mod encrypted;
 mod full;
 mod many;
 mod property;

@@ -79,8 +79,32 @@ fn containers(stage: &Stage, node: &str) -> Vec<i32> {
     found
 }
 
-/// Files below `dir` in which `wanted` is.
+/// The key of the node whose data directory contains `path`, unless its keys are wrapped.
+pub fn storage_key(path: &Path) -> Option<nodectl_pki::StorageKey> {
+    let secret = path.ancestors().find_map(|dir| std::fs::read(dir.join("keys/sealing-key")).ok())?;
+    Some(nodectl_pki::StorageKey::derive(&secret.try_into().ok()?))
+}
+
+/// Files below `dir` in which their node can read `wanted`, as it is or under its own key.
 pub fn holders(dir: &Path, wanted: &[u8]) -> Vec<std::path::PathBuf> {
+    files_where(dir, |path, bytes| {
+        let mut decrypted: Vec<Vec<u8>> = Vec::new();
+        let starts: Vec<usize> = memchr::memmem::find_iter(bytes, b"nenc").collect();
+        if !starts.is_empty()
+            && let Some(key) = storage_key(path)
+        {
+            decrypted = starts.iter().filter_map(|start| key.decrypt(&bytes[*start..])).collect();
+        }
+        [bytes, &decrypted.concat()[..]].iter().any(|text| memchr::memmem::find(text, wanted).is_some())
+    })
+}
+
+/// Files below `dir` that have `wanted` unencrypted.
+pub fn plain_holders(dir: &Path, wanted: &[u8]) -> Vec<std::path::PathBuf> {
+    files_where(dir, |_, bytes| memchr::memmem::find(bytes, wanted).is_some())
+}
+
+fn files_where(dir: &Path, matches: impl Fn(&Path, &[u8]) -> bool) -> Vec<std::path::PathBuf> {
     let (mut found, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
@@ -89,7 +113,7 @@ pub fn holders(dir: &Path, wanted: &[u8]) -> Vec<std::path::PathBuf> {
                 dirs.push(entry.path());
             } else if kind.is_file() {
                 let bytes = std::fs::read(entry.path()).unwrap_or_default();
-                if memchr::memmem::find(&bytes, wanted).is_some() {
+                if matches(&entry.path(), &bytes) {
                     found.push(entry.path());
                 }
             }
@@ -194,6 +218,10 @@ fn worker_runs_apps_and_holds_no_data_of_other_nodes() {
 
         let dir = stage.data.join("nodes").join(&worker);
         assert!(!holders(&dir, OWN.as_bytes()).is_empty(), "the search finds nothing");
+        for value in [OWN, FOREIGN] {
+            let holds = plain_holders(&stage.data.join("nodes"), value.as_bytes());
+            assert!(holds.is_empty(), "{value} is stored unencrypted in {holds:?}");
+        }
         let holds = holders(&dir, FOREIGN.as_bytes());
         assert!(holds.is_empty(), "the worker has another app's environment in {holds:?}");
         let keys = secrets(&stage.data.join("nodes").join("node-1").join("keys"));

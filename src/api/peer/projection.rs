@@ -131,6 +131,7 @@ impl LastSent {
         match self.last.take_if(|last| !has_moved(last)) {
             None => {
                 part.assignments = Some(self.assigned(&now));
+                part.feature_level = now.shared.state().feature_level;
                 part.routes = Some(Routes::Table((&now.shared.table().table(self.node, version)).into()));
                 part.servers = Some(hints(&now));
             }
@@ -138,6 +139,7 @@ impl LastSent {
                 let assigned = |common: &Common| common.shared.assigned(self.node).cloned();
                 if !is_same(assigned(&before).as_deref(), assigned(&now).as_deref()) {
                     part.assignments = Some(self.assigned(&now));
+                    part.feature_level = now.shared.state().feature_level;
                 }
                 if !Arc::ptr_eq(&before.servers, &now.servers) {
                     part.servers = Some(hints(&now));

@@ -4,7 +4,7 @@ use super::{check, new_wrapping, unlock};
 use crate::setup::data_dir::DataDir;
 use crate::setup::enrol::keyring_dir;
 use anyhow::{Context, bail};
-use nodectl_pki::{KeyCommands, Keyring, Wrapping};
+use nodectl_pki::{KeyCommands, Keyring, StorageKey, Wrapping};
 use std::path::Path;
 
 #[derive(Clone, Debug)]
@@ -33,6 +33,15 @@ pub fn manage_keys(data_dir: &Path, action: &KeysAction) -> anyhow::Result<KeysS
     nodectl_base::telemetry::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(perform(data_dir, action))
+}
+
+/// The key of a stopped node's store. Blocks.
+///
+/// # Errors
+/// The keyring is damaged, or its key service fails.
+pub(crate) fn storage_key(data_dir: &Path) -> anyhow::Result<StorageKey> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    Ok(runtime.block_on(open(data_dir, None))?.storage_key()?)
 }
 
 pub(super) async fn perform(data_dir: &Path, action: &KeysAction) -> anyhow::Result<KeysStatus> {

@@ -30,6 +30,7 @@ impl Cluster {
         let member =
             nodectl_raft::Member { address: settings.advertise.to_string(), node_id: self.node.to_string() };
         Ok(nodectl_raft::Config {
+            key: Some(self.keyring.storage_key()?),
             raft_id,
             bootstrap: settings.founder,
             member,

@@ -133,8 +133,9 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let Claimed { data_dir, run_dir, program, cluster, mesh_listener, frontend, unlocked } = claimed;
     let Frontend { network, supervisor, http, mut ingress } = frontend;
 
-    let vault = open_vault(cluster.as_ref(), &data_dir.path, unlocked)?;
-    let (state_source, name) = state::open(cluster.as_ref(), &data_dir, &run_dir).await?;
+    let keyring = open_keyring(&data_dir.path, unlocked)?;
+    let vault = open_vault(cluster.as_ref(), &keyring)?;
+    let (state_source, name) = state::open(cluster.as_ref(), &data_dir, &run_dir, &keyring).await?;
     let (projections, fallback) = watch::channel(None);
     let context = Context {
         node: data_dir.node,
@@ -247,13 +248,9 @@ fn open_keyring(data_dir: &Path, unlocked: Option<Keyring>) -> Result<Keyring, n
 }
 
 /// `None` on a worker, which does not have the cluster key.
-fn open_vault(
-    cluster: Option<&Cluster>,
-    data_dir: &Path,
-    unlocked: Option<Keyring>,
-) -> anyhow::Result<Option<Vault>> {
+fn open_vault(cluster: Option<&Cluster>, keyring: &Keyring) -> anyhow::Result<Option<Vault>> {
     Ok(match cluster {
-        None => Some(Vault::new(open_keyring(data_dir, unlocked)?.own_cluster_key()?)),
+        None => Some(Vault::new(keyring.own_cluster_key()?)),
         Some(cluster) => cluster.keys.clone().map(Vault::of_server),
     })
 }

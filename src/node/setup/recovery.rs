@@ -126,7 +126,8 @@ pub(super) fn found_again(
     let credentials = server_keys.current.authority.credentials(identity, now, choice.certificate_life)?;
     keyring.put_credentials(&credentials.with_roots(server_keys.roots()))?;
 
-    let seed = Seed { view, node: dir.node, address: advertise.to_string(), after: None, at: now };
+    let key = keyring.storage_key()?;
+    let seed = Seed { view, node: dir.node, address: advertise.to_string(), after: None, at: now, key };
     let raft_id = nodectl_raft::seed(&dir.path.join("raft"), seed)?;
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
     let mut settings = settings(choice, name, advertise, Some(raft_id), false);
@@ -168,7 +169,8 @@ pub struct Voter {
 /// The node is running, is not a server, or has a damaged store.
 pub fn holdings(data_dir: &Path) -> anyhow::Result<Holdings> {
     let stopped = Stopped::open(data_dir)?;
-    let found = nodectl_raft::examine(&stopped.store())?;
+    let key = keys::manage::storage_key(&stopped.dir.path)?;
+    let found = nodectl_raft::examine(&stopped.store(), Some(key))?;
     Ok(stopped.holdings(&found))
 }
 
@@ -179,7 +181,8 @@ pub fn holdings(data_dir: &Path) -> anyhow::Result<Holdings> {
 /// The same as [`holdings`], and I/O errors.
 pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     let mut stopped = Stopped::open(data_dir)?;
-    let found = nodectl_raft::examine(&stopped.store())?;
+    let key = keys::manage::storage_key(&stopped.dir.path)?;
+    let found = nodectl_raft::examine(&stopped.store(), Some(key.clone()))?;
     let holdings = stopped.holdings(&found);
     if holdings.voters.iter().all(|voter| voter.is_here) {
         bail!(
@@ -203,6 +206,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
         address: stopped.settings.advertise.to_string(),
         after: Some(after),
         at: clock::now(),
+        key,
     };
     let raft_id = nodectl_raft::seed(&fresh, seed)?;
     // Write the id first, so that an interrupted recovery can be repeated: a store with another id does not

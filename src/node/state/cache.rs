@@ -4,12 +4,15 @@
 //! whole:    hash, projection                    only read: workers before 0.6 stored it
 //! journal:  MAGIC, then for each change: length, inverted length, hash, patch
 //! ```
+//! Once no node can return to version 0.8, the patches are encrypted, because they hold the apps' variables.
+//!
 //! A projection is its routes, followed by the rest. Most changes only add entries to the end of the routes, where they
 //! replace earlier entries with the same key, so the routes need not be encoded or compared again.
 //!
 //! The file is not synced: if a power cut loses it, a server resends the state.
 
 use anyhow::Context;
+use nodectl_pki::StorageKey;
 use nodectl_proto::difference::patch;
 use nodectl_proto::v1;
 use prost::Message;
@@ -17,6 +20,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 const MAGIC: &[u8] = b"nodectl projection journal 1\n";
+const ENCRYPTED_MAGIC: &[u8] = b"nodectl projection journal 2\n";
 /// Each entry costs a copy of the projection when the worker starts.
 const ENTRIES_MAX: usize = 500;
 /// The patches may take as much space as the projection, and this much more.
@@ -24,6 +28,8 @@ const SLACK_BYTES: usize = 64 << 10;
 
 pub(super) struct CacheFile {
     path: PathBuf,
+    key: StorageKey,
+    is_encrypted: bool,
     /// `None` if the next change must rewrite the file.
     journal: Option<Journal>,
 }
@@ -39,8 +45,16 @@ struct Journal {
 }
 
 impl CacheFile {
-    pub fn new(path: PathBuf) -> Self {
-        Self { path, journal: None }
+    pub fn new(path: PathBuf, key: StorageKey) -> Self {
+        Self { path, key, is_encrypted: false, journal: None }
+    }
+
+    /// Encrypts the file from the next write on.
+    pub fn encrypt(&mut self) {
+        if !self.is_encrypted {
+            self.is_encrypted = true;
+            self.discard_history();
+        }
     }
 
     /// Returns the stored projection, or `None` if there is no file.
@@ -50,8 +64,11 @@ impl CacheFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error.into()),
         };
+        if let Some(entries) = bytes.strip_prefix(ENCRYPTED_MAGIC) {
+            return replay(entries, Some(&self.key)).map(Some);
+        }
         match bytes.strip_prefix(MAGIC) {
-            Some(entries) => replay(entries).map(Some),
+            Some(entries) => replay(entries, None).map(Some),
             None => Ok(Some(verify(&bytes)?.to_vec())),
         }
     }
@@ -72,7 +89,9 @@ impl CacheFile {
                 (old.entries + 1, old.patch_bytes + appended)
             }
             None => {
-                self.replace(&[MAGIC, &encode_entry(&patch::between(&[], &projection))[..]].concat())?;
+                let magic = if self.is_encrypted { ENCRYPTED_MAGIC } else { MAGIC };
+                let entry = encode_entry(&patch::between(&[], &projection), self.writing_key());
+                self.replace(&[magic, &entry[..]].concat())?;
                 (1, 0)
             }
         };
@@ -104,9 +123,13 @@ impl CacheFile {
         Ok(true)
     }
 
+    fn writing_key(&self) -> Option<&StorageKey> {
+        self.is_encrypted.then_some(&self.key)
+    }
+
     /// Returns the size of the entry.
     fn append(&self, patch: &v1::Patch) -> io::Result<usize> {
-        let entry = encode_entry(patch);
+        let entry = encode_entry(patch, self.writing_key());
         std::fs::OpenOptions::new().append(true).open(&self.path)?.write_all(&entry)?;
         Ok(entry.len())
     }
@@ -124,15 +147,19 @@ impl Journal {
     }
 }
 
-fn encode_entry(patch: &v1::Patch) -> Vec<u8> {
-    let entry = with_hash(&patch.encode_to_vec());
+fn encode_entry(patch: &v1::Patch, key: Option<&StorageKey>) -> Vec<u8> {
+    let plain = patch.encode_to_vec();
+    let entry = match key {
+        Some(key) => with_hash(&key.encrypt(&plain)),
+        None => with_hash(&plain),
+    };
     let length = entry.len() as u32;
     [&length.to_le_bytes()[..], &(!length).to_le_bytes()[..], &entry[..]].concat()
 }
 
 /// Ignores an incomplete last entry, which a crash may leave. Other damage is an error, because the projection
 /// before it could be of any age.
-fn replay(mut entries: &[u8]) -> anyhow::Result<Vec<u8>> {
+fn replay(mut entries: &[u8], key: Option<&StorageKey>) -> anyhow::Result<Vec<u8>> {
     let mut projection = Vec::new();
     while let Some((length, rest)) = entries.split_first_chunk::<4>()
         && let Some((inverted, rest)) = rest.split_first_chunk::<4>()
@@ -143,7 +170,12 @@ fn replay(mut entries: &[u8]) -> anyhow::Result<Vec<u8>> {
         anyhow::ensure!(is_intact, "it is damaged");
         let Some((entry, rest)) = rest.split_at_checked(length as usize) else { break };
 
-        projection = patch::apply(&projection, &v1::Patch::decode(verify(entry)?)?)?;
+        let stored = verify(entry)?;
+        let change = match key {
+            Some(key) => v1::Patch::decode(&key.decrypt(stored).context("it has another node's key")?[..])?,
+            None => v1::Patch::decode(stored)?,
+        };
+        projection = patch::apply(&projection, &change)?;
         entries = rest;
     }
     anyhow::ensure!(!projection.is_empty(), "it is truncated");
@@ -174,7 +206,7 @@ mod tests {
     #[test]
     fn change_appends_its_own_size_until_the_journal_is_full() {
         let dir = tempfile::tempdir().unwrap();
-        let mut cache = CacheFile::new(dir.path().join("projection"));
+        let mut cache = CacheFile::new(dir.path().join("projection"), StorageKey::derive(&[1; 32]));
         let mut sizes = Vec::new();
         for index in 0..510 {
             cache.write(&[], &projection(index)).unwrap();
@@ -187,9 +219,28 @@ mod tests {
     }
 
     #[test]
+    fn encryption_leaves_no_plain_entry_in_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut cache = CacheFile::new(dir.path().join("projection"), StorageKey::derive(&[1; 32]));
+        let is_plain =
+            |cache: &CacheFile| std::fs::read(&cache.path).unwrap().windows(32).any(|it| it == [7; 32]);
+        cache.write(&[], &projection(1)).unwrap();
+        assert!(is_plain(&cache));
+
+        cache.encrypt();
+        for index in [2, 3] {
+            cache.write(&[], &projection(index)).unwrap();
+        }
+
+        assert!(!is_plain(&cache));
+        assert_eq!(cache.read().unwrap(), Some(projection(3)));
+        assert!(CacheFile::new(cache.path.clone(), StorageKey::derive(&[2; 32])).read().is_err());
+    }
+
+    #[test]
     fn stored_whole_projection_is_read() {
         let dir = tempfile::tempdir().unwrap();
-        let cache = CacheFile::new(dir.path().join("projection"));
+        let cache = CacheFile::new(dir.path().join("projection"), StorageKey::derive(&[1; 32]));
         std::fs::write(&cache.path, [blake3::hash(b"routes").as_bytes(), &b"routes"[..]].concat()).unwrap();
         assert_eq!(cache.read().unwrap(), Some(b"routes".to_vec()));
     }
@@ -197,7 +248,7 @@ mod tests {
     #[test]
     fn torn_entry_is_ignored_and_other_damage_is_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let mut cache = CacheFile::new(dir.path().join("projection"));
+        let mut cache = CacheFile::new(dir.path().join("projection"), StorageKey::derive(&[1; 32]));
         for index in 1..=3 {
             cache.write(&[], &projection(index)).unwrap();
         }
@@ -215,14 +266,15 @@ mod tests {
 
     #[test]
     fn damage_to_any_byte_of_a_later_entry_differs_from_a_cut_there() {
-        let first = encode_entry(&patch::between(&[], &projection(1)));
-        let entries = [first.clone(), encode_entry(&patch::between(&projection(1), &projection(2)))].concat();
+        let first = encode_entry(&patch::between(&[], &projection(1)), None);
+        let entries =
+            [first.clone(), encode_entry(&patch::between(&projection(1), &projection(2)), None)].concat();
 
         for position in first.len()..entries.len() {
             let mut damaged = entries.clone();
             damaged[position] ^= 0x80;
-            assert_eq!(replay(&damaged).unwrap_err().to_string(), "it is damaged", "{position}");
-            assert_eq!(replay(&entries[..position]).unwrap(), projection(1), "{position}");
+            assert_eq!(replay(&damaged, None).unwrap_err().to_string(), "it is damaged", "{position}");
+            assert_eq!(replay(&entries[..position], None).unwrap(), projection(1), "{position}");
         }
     }
 }

@@ -218,7 +218,7 @@ mod tests {
     fn cache_follows_replaced_and_removed_entries() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("projection");
-        let mut cache = CacheFile::new(file.clone());
+        let mut cache = CacheFile::new(file.clone(), nodectl_pki::StorageKey::derive(&[1; 32]));
         let mut held = WorkerState::default();
         let mut table = RoutingTable { node: Some(NodeId(1)), ..RoutingTable::default() };
         for number in 1..=300 {
@@ -257,7 +257,7 @@ mod tests {
     fn worker_state_round_trips_and_corruption_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("projection");
-        let mut cache = CacheFile::new(file.clone());
+        let mut cache = CacheFile::new(file.clone(), nodectl_pki::StorageKey::derive(&[1; 32]));
         assert_eq!(read(&cache).unwrap(), WorkerState::default());
 
         let mut held = WorkerState::default();

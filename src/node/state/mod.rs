@@ -26,10 +26,13 @@ pub(crate) async fn open(
     cluster: Option<&Cluster>,
     data_dir: &DataDir,
     run_dir: &Path,
+    keyring: &nodectl_pki::Keyring,
 ) -> anyhow::Result<(StateSource, String)> {
     let raft_dir = data_dir.path.join("raft");
     let Some(cluster) = cluster else {
-        let raft = nodectl_raft::open(nodectl_raft::Config::new(raft_dir)).await?;
+        let key = Some(keyring.storage_key()?);
+        let raft =
+            nodectl_raft::open(nodectl_raft::Config { key, ..nodectl_raft::Config::new(raft_dir) }).await?;
         nodectl_base::rest::allow();
         let name = register_standalone(&raft, data_dir.node, &data_dir.path).await?;
         return Ok((StateSource::Server(raft), name));

@@ -84,7 +84,7 @@ impl Link {
     /// The keyring could not be read, or the session file could not be written.
     pub fn open(cluster: Cluster, data: &Path, run_dir: &Path) -> anyhow::Result<Arc<Link>> {
         let key = NodeKey::from_bytes(&cluster.keyring.sealing_key()?);
-        let cache = CacheFile::new(data.join("projection"));
+        let cache = CacheFile::new(data.join("projection"), cluster.keyring.storage_key()?);
         let held = match read(&cache) {
             Ok(held) => held,
             Err(error) => {
@@ -371,6 +371,9 @@ impl Link {
         let has_new_secrets = part.secrets.is_some() || part.edge.is_some();
         let certificate_changes = part.certificate_changes.clone();
         let servers = part.servers.take();
+        if part.feature_level >= nodectl_model::cluster::features::LEVEL_9 {
+            self.cache.lock().unwrap_or_else(PoisonError::into_inner).encrypt();
+        }
         let update = self.held.borrow().check(part, &self.key, &self.cluster)?;
 
         if let Some(servers) = servers {

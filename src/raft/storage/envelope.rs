@@ -31,6 +31,8 @@ pub(crate) enum Kind {
     SnapshotHeader = 8,
     SnapshotRecord = 9,
     SnapshotEnd = 10,
+    /// A log entry's record, or a part of a snapshot; see `encryption.rs`.
+    Encrypted = 11,
 }
 
 /// Why a record was rejected.
@@ -81,6 +83,11 @@ pub(crate) fn payload_length(header: &[u8]) -> Option<usize> {
         return None;
     }
     Some(u32::from_le_bytes(header[8..12].try_into().ok()?) as usize)
+}
+
+/// Whether `header` declares `kind`. The record may still be corrupt.
+pub(crate) fn has_kind(header: &[u8], kind: Kind) -> bool {
+    header.get(6..8) == Some(&(kind as u16).to_le_bytes()[..])
 }
 
 /// The message in `record`, which must be exactly one whole envelope.

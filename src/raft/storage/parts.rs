@@ -5,6 +5,7 @@
 //! self-validating, so an unreadable sled database is moved aside and rebuilt from them.
 
 use super::disk::{Disk, Name, Op};
+use super::encryption::Encryption;
 use super::envelope::{Fault, Kind, open, seal};
 use super::metadata_store::MetadataStore;
 use super::snapshot;
@@ -42,7 +43,13 @@ impl Parts {
     ///
     /// # Errors
     /// `InvalidData` for corruption, with a [`Fault`] if the cause is known.
-    pub fn open(dir: &Path, raft_id: u64, segment_bytes: u64, is_old: bool) -> io::Result<Opened> {
+    pub fn open(
+        dir: &Path,
+        raft_id: u64,
+        segment_bytes: u64,
+        is_old: bool,
+        encryption: &Encryption,
+    ) -> io::Result<Opened> {
         let (log, names) = (dir.join("log"), dir.join("names"));
         let wal = match Wal::exists(&log)? {
             true => Wal::open(&log, segment_bytes)?,
@@ -65,14 +72,14 @@ impl Parts {
                     "the list of snapshots can't be read: rebuilding it and keeping the \
                      old one as `names.damaged`"
                 );
-                made_anew(dir, &names, &record)
+                made_anew(dir, &names, &record, encryption)
             }
             other => other,
         };
         let (names, released) = match opened {
             Err(e) if is_old && is_out_of_space(&e) => {
                 tracing::warn!(error = %e, "the disk is full: keeping the list of snapshots in memory");
-                in_memory(dir, &names, &record)?
+                in_memory(dir, &names, &record, encryption)?
             }
             other => other?,
         };
@@ -133,6 +140,7 @@ fn made_anew(
     dir: &Path,
     place: &Path,
     identity: &Bytes,
+    encryption: &Encryption,
 ) -> io::Result<(MetadataStore, oneshot::Receiver<()>)> {
     let aside = dir.join("names.damaged");
     match std::fs::remove_dir_all(&aside) {
@@ -145,7 +153,7 @@ fn made_anew(
     }
 
     let (names, released) = MetadataStore::open(place)?;
-    rebuild(&names, dir, identity)?;
+    rebuild(&names, dir, identity, encryption)?;
     Ok((names, released))
 }
 
@@ -154,6 +162,7 @@ fn in_memory(
     dir: &Path,
     place: &Path,
     identity: &Bytes,
+    encryption: &Encryption,
 ) -> io::Result<(MetadataStore, oneshot::Receiver<()>)> {
     match std::fs::remove_dir_all(place) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
@@ -161,12 +170,13 @@ fn in_memory(
     }
 
     let (names, released) = MetadataStore::in_memory();
-    rebuild(&names, dir, identity)?;
+    rebuild(&names, dir, identity, encryption)?;
     Ok((names, released))
 }
 
-fn rebuild(names: &MetadataStore, dir: &Path, identity: &Bytes) -> io::Result<()> {
-    let pointers = v1::SnapshotPointers { snapshots: snapshot::sound_ones(&dir.join("snapshots"))? };
+fn rebuild(names: &MetadataStore, dir: &Path, identity: &Bytes, encryption: &Encryption) -> io::Result<()> {
+    let pointers =
+        v1::SnapshotPointers { snapshots: snapshot::sound_ones(&dir.join("snapshots"), encryption)? };
     let sealed = seal(Kind::SnapshotPointers, Name::Snapshots.as_str().as_bytes(), &pointers);
     names.put(Name::Snapshots, &sealed)?;
     // Written last: if the identity is missing, the rebuild runs again.

@@ -9,6 +9,7 @@
 //! They cannot detect a log tail that was lost together with its watermark update.
 
 use super::disk::{Disk, Name};
+use super::encryption::Encryption;
 use super::envelope::{Fault, Kind, open};
 use super::log::Index;
 use super::snapshot::{self, Applied, SnapshotFile};
@@ -49,7 +50,12 @@ pub(crate) fn named<M: Message + Default>(
 }
 
 /// Reads and checks everything.
-pub(crate) fn recover(disk: &dyn Disk, snapshots: &Path, known: &Known) -> Result<Recovered, Fault> {
+pub(crate) fn recover(
+    disk: &dyn Disk,
+    snapshots: &Path,
+    known: &Known,
+    encryption: &Encryption,
+) -> Result<Recovered, Fault> {
     let vote: Option<v1::Vote> = named(disk, Name::Vote, Kind::Vote)?;
     let committed: Option<v1::CommittedRecord> = named(disk, Name::Committed, Kind::Committed)?;
     let purged: Option<v1::PurgedRecord> = named(disk, Name::Purged, Kind::Purged)?;
@@ -60,7 +66,7 @@ pub(crate) fn recover(disk: &dyn Disk, snapshots: &Path, known: &Known) -> Resul
 
     let scan = scan(disk, index.purged, known.last)?;
     index.last = scan.last.or(index.purged);
-    let (applied, kept) = newest_snapshot(disk, snapshots, index.purged)?;
+    let (applied, kept) = newest_snapshot(disk, snapshots, index.purged, encryption)?;
     check_end(&index, known, applied.last, scan.matches_mark)?;
 
     Ok(Recovered { index, applied, snapshots: kept, leftover: scan.leftover })
@@ -162,13 +168,14 @@ fn newest_snapshot(
     disk: &dyn Disk,
     dir: &Path,
     purged: Option<LogId>,
+    encryption: &Encryption,
 ) -> Result<(Applied, RetainedSnapshots), Fault> {
     let pointers: Option<v1::SnapshotPointers> = named(disk, Name::Snapshots, Kind::SnapshotPointers)?;
     let pointers = pointers.unwrap_or_default().snapshots;
     let mut damage = None;
     for (position, pointer) in pointers.iter().enumerate() {
         let file = SnapshotFile::from_pointer(dir, pointer)?;
-        let applied = match snapshot::read(&file) {
+        let applied = match snapshot::read(&file, encryption) {
             Ok(applied) => applied,
             Err(newer @ Fault::Newer(_)) => return Err(newer),
             Err(fault) => {

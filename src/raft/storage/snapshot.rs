@@ -5,9 +5,10 @@
 //! ```
 //!
 //! A snapshot is written to a temporary file, synced and renamed, and its directory is synced. Then a pointer
-//! to it (name, length, BLAKE3 of the file) is written to the store. The reader holds one record in memory at
+//! to it (name, length, BLAKE3 of its plain bytes) is written to the store. The reader holds one record in memory at
 //! a time.
 
+use super::encryption::{Encryption, PART_BYTES, PartWriter};
 use super::envelope::{Fault, HEADER_BYTES, Kind, open, payload_length, seal};
 use crate::hub::View;
 use crate::types::{
@@ -51,15 +52,20 @@ impl Applied {
 pub struct SnapshotFile {
     pub path: PathBuf,
     pub size_bytes: u64,
-    /// BLAKE3 of the whole file.
+    /// BLAKE3 of the whole file, after decryption.
     pub hash: [u8; 32],
 }
 
 impl SnapshotFile {
     /// Whether the file is readable and matches its hash.
-    pub(crate) fn is_intact(&self) -> bool {
-        let hash = |file| blake3::Hasher::new().update_reader(file).map(|hasher| hasher.finalize());
-        File::open(&self.path).and_then(hash).is_ok_and(|hash| hash == self.hash)
+    pub(crate) fn is_intact(&self, encryption: &Encryption) -> bool {
+        Self::measure(&self.path, encryption).is_ok_and(|found| found.hash == self.hash)
+    }
+
+    fn measure(path: &Path, encryption: &Encryption) -> io::Result<Self> {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update_reader(encryption.open_snapshot(path)?)?;
+        Ok(Self { path: path.to_owned(), size_bytes: hasher.count(), hash: *hasher.finalize().as_bytes() })
     }
 
     pub fn to_pointer(&self, last: Option<LogId>) -> v1::SnapshotPointer {
@@ -80,7 +86,7 @@ impl SnapshotFile {
 }
 
 /// Writes `applied` to a new file in `dir`, durable when this returns.
-pub(crate) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
+pub(crate) fn write(dir: &Path, applied: &Applied, encryption: &Encryption) -> io::Result<SnapshotFile> {
     let name = match &applied.last {
         Some(id) => format!("{:020}-{:010}.snapshot", id.index, id.leader_id.term),
         None => "empty.snapshot".to_owned(),
@@ -88,7 +94,7 @@ pub(crate) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
 
     let path = dir.join(&name);
     let temporary = dir.join(format!("{name}.new"));
-    let written = write_beside(&temporary, applied).and_then(|written| {
+    let written = write_beside(&temporary, applied, encryption).and_then(|written| {
         durable::rename(&temporary, &path)?;
         Ok(written)
     });
@@ -101,15 +107,16 @@ pub(crate) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
     Ok(SnapshotFile { path, size_bytes, hash })
 }
 
-fn write_beside(temporary: &Path, applied: &Applied) -> io::Result<(u64, [u8; 32])> {
+fn write_beside(temporary: &Path, applied: &Applied, encryption: &Encryption) -> io::Result<(u64, [u8; 32])> {
+    let parts = PartWriter { file: File::create(temporary)?, form: encryption.snapshot_form() };
     let mut out = Hashing {
-        file: BufWriter::new(File::create(temporary)?),
+        file: BufWriter::with_capacity(PART_BYTES, parts),
         hasher: blake3::Hasher::new(),
         size_bytes: 0,
     };
     write_records(&mut out, applied)?;
     let Hashing { file, hasher, size_bytes } = out;
-    file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    file.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()?;
     Ok((size_bytes, *hasher.finalize().as_bytes()))
 }
 
@@ -149,7 +156,7 @@ pub(crate) fn delete(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The size of the file that [`write`] would produce.
+/// The plain size of the file that [`write`] would produce.
 pub(crate) fn size_bytes(applied: &Applied) -> io::Result<u64> {
     let mut counter = blake3::Hasher::new();
     write_records(&mut counter, applied)?;
@@ -293,10 +300,11 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
 }
 
 /// Reads a snapshot and verifies its size and hash against `file`.
-pub(crate) fn read(file: &SnapshotFile) -> Result<Applied, Fault> {
+pub(crate) fn read(file: &SnapshotFile, encryption: &Encryption) -> Result<Applied, Fault> {
     let name = file.path.file_name().unwrap_or_default().to_string_lossy();
     let read = || -> Result<Applied, Fault> {
-        let opened = File::open(&file.path).map_err(|e| Fault::Damaged(format!("can't be opened ({e})")))?;
+        let opened = encryption.open_snapshot(&file.path);
+        let opened = opened.map_err(|e| Fault::Damaged(format!("can't be opened ({e})")))?;
         let mut source =
             Source { file: BufReader::new(opened), hasher: blake3::Hasher::new(), size_bytes: 0 };
         let applied = read_records(&mut source)?;
@@ -480,7 +488,7 @@ fn restore(
 
 /// A writer that hashes and counts the bytes written.
 struct Hashing {
-    file: BufWriter<File>,
+    file: BufWriter<PartWriter>,
     hasher: blake3::Hasher,
     size_bytes: u64,
 }
@@ -505,7 +513,10 @@ struct Source<R> {
 
 impl<R: Read> Source<R> {
     fn take(&mut self, buffer: &mut [u8]) -> Result<(), Fault> {
-        self.file.read_exact(buffer).map_err(|e| Fault::Damaged(format!("is cut short ({e})")))?;
+        self.file.read_exact(buffer).map_err(|e| match e.kind() {
+            io::ErrorKind::UnexpectedEof => Fault::Damaged(format!("is cut short ({e})")),
+            _ => Fault::Damaged(format!("can't be read ({e})")),
+        })?;
         self.hasher.update(buffer);
         self.size_bytes += buffer.len() as u64;
         Ok(())
@@ -533,7 +544,7 @@ impl<R: Read> Source<R> {
 ///
 /// # Errors
 /// I/O errors, and `InvalidData` for a snapshot from a newer version, which must not be skipped.
-pub(crate) fn sound_ones(dir: &Path) -> io::Result<Vec<v1::SnapshotPointer>> {
+pub(crate) fn sound_ones(dir: &Path, encryption: &Encryption) -> io::Result<Vec<v1::SnapshotPointer>> {
     let mut found = Vec::new();
     // The process that wrote the newest snapshot may have been killed before it synced the directory.
     File::open(dir)?.sync_all()?;
@@ -544,11 +555,14 @@ pub(crate) fn sound_ones(dir: &Path) -> io::Result<Vec<v1::SnapshotPointer>> {
             continue;
         }
 
-        let mut hasher = blake3::Hasher::new();
-        hasher.update_reader(File::open(&path)?)?;
-        let size_bytes = path.metadata()?.len();
-        let file = SnapshotFile { path, size_bytes, hash: *hasher.finalize().as_bytes() };
-        match read(&file) {
+        let file = match SnapshotFile::measure(&path, encryption) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::warn!(%error, "skipped a damaged snapshot");
+                continue;
+            }
+            measured => measured?,
+        };
+        match read(&file, encryption) {
             Ok(applied) => found.push((applied.last, file.to_pointer(applied.last))),
             Err(Fault::Damaged(what)) => tracing::warn!(%what, "skipped a damaged snapshot"),
             Err(newer @ Fault::Newer(_)) => return Err(newer.into()),

@@ -5,6 +5,7 @@
 //! delete things. The older snapshot and its part of the log are then deleted to make space.
 
 use super::disk::{Name, Op};
+use super::encryption::Encryption;
 use super::envelope::{Kind, seal};
 use super::snapshot::{self, Applied, SnapshotFile};
 use super::writer::{Moves, Queue};
@@ -24,6 +25,7 @@ const SNAPSHOTS_KEPT: usize = 2;
 const AMPLE_BYTES: u64 = 1 << 30;
 
 pub(crate) struct Snapshots {
+    pub encryption: Encryption,
     dir: PathBuf,
     segment_bytes: u64,
     /// How much the log grows from one snapshot to the next.
@@ -40,8 +42,14 @@ pub(crate) struct Snapshots {
 
 impl Snapshots {
     /// `kept`: newest first.
-    pub fn new(config: &Config, queue: Queue, kept: Vec<(SnapshotMeta, SnapshotFile)>) -> Self {
+    pub fn new(
+        config: &Config,
+        encryption: Encryption,
+        queue: Queue,
+        kept: Vec<(SnapshotMeta, SnapshotFile)>,
+    ) -> Self {
         Self {
+            encryption,
             dir: config.dir.join("snapshots"),
             segment_bytes: config.segment_bytes,
             log_growth_bytes: config.snapshot_every_bytes.saturating_add(2 * config.segment_bytes),
@@ -79,7 +87,9 @@ impl Snapshots {
         let was_postponed = self.is_postponed();
         let dir = self.dir.clone();
         let segment_bytes = self.segment_bytes;
-        match blocking(move || write_if_it_fits(&dir, &applied, segment_bytes), io::Error::other).await {
+        let encryption = self.encryption.clone();
+        let write = move || write_if_it_fits(&dir, &applied, segment_bytes, &encryption);
+        match blocking(write, io::Error::other).await {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
                 if !self.is_postponed.swap(true, Relaxed) {
                     tracing::warn!(%error, "the disk is too full for a Raft snapshot: free some space");
@@ -148,7 +158,8 @@ impl Snapshots {
     /// needs space, and recovery reads that file only if the newest is damaged.
     async fn trim(&self) -> io::Result<()> {
         let Some((_, newest)) = self.newest() else { return Ok(()) };
-        if !blocking(move || Ok(newest.is_intact()), io::Error::other).await? {
+        let encryption = self.encryption.clone();
+        if !blocking(move || Ok(newest.is_intact(&encryption)), io::Error::other).await? {
             return Ok(());
         }
 
@@ -181,12 +192,17 @@ fn require_space(dir: &Path, needed_bytes: u64) -> io::Result<()> {
 
 /// Leaves space for two segments, because the log is written meanwhile. A smaller snapshot leaves only its
 /// own size, so that the log of a small state can shrink on an almost full disk.
-fn write_if_it_fits(dir: &Path, applied: &Applied, segment_bytes: u64) -> io::Result<SnapshotFile> {
+fn write_if_it_fits(
+    dir: &Path,
+    applied: &Applied,
+    segment_bytes: u64,
+    encryption: &Encryption,
+) -> io::Result<SnapshotFile> {
     if require_space(dir, AMPLE_BYTES).is_err() {
         let size_bytes = snapshot::size_bytes(applied)?;
         require_space(dir, size_bytes + size_bytes.min(2 * segment_bytes))?;
     }
-    snapshot::write(dir, applied)
+    snapshot::write(dir, applied, encryption)
 }
 
 /// Deletes the files up to `newest_index` that are not in `keep`. A later one is a transfer from the leader.

@@ -232,20 +232,23 @@ proptest! {
         let id = LogId::new(LeaderId::new(3, 1), view.state.index);
         let applied = Applied { last: Some(id), membership: StoredMembership::new(Some(id), membership), view };
         let dir = tempfile::tempdir().expect("a folder");
-        let file = snapshot::write(dir.path(), &applied).expect("written");
-        let again = snapshot::read(&file).expect("sound");
+        let file = snapshot::write(dir.path(), &applied, &Default::default()).expect("written");
+        let again = snapshot::read(&file, &Default::default()).expect("sound");
         prop_assert_eq!(again.last, applied.last);
         prop_assert_eq!(&again.membership, &applied.membership);
         same(&again.view, &applied.view)?;
         // Taking a snapshot of it gives the same bytes.
         let second = tempfile::tempdir().expect("a folder");
-        prop_assert_eq!(snapshot::write(second.path(), &again).expect("written").hash, file.hash);
+        prop_assert_eq!(snapshot::write(second.path(), &again, &Default::default()).expect("written").hash, file.hash);
     }
 }
 
 #[test]
 fn empty_state_snapshot_round_trips() {
     let dir = tempfile::tempdir().expect("a folder");
-    let file = snapshot::write(dir.path(), &Applied::default()).expect("written");
-    assert_eq!(snapshot::read(&file).expect("sound").view.state, ClusterState::default());
+    let file = snapshot::write(dir.path(), &Applied::default(), &Default::default()).expect("written");
+    assert_eq!(
+        snapshot::read(&file, &Default::default()).expect("sound").view.state,
+        ClusterState::default()
+    );
 }

@@ -24,7 +24,7 @@ fn state_at(index: u64) -> Applied {
 /// Leaves a snapshot in the directory, as a finished transfer does.
 fn receive(dir: &Path, index: u64) -> (SnapshotMeta, SnapshotFile) {
     let applied = state_at(index);
-    (applied.meta(), snapshot::write(&dir.join("snapshots"), &applied).expect("written"))
+    (applied.meta(), snapshot::write(&dir.join("snapshots"), &applied, &Default::default()).expect("written"))
 }
 
 fn files(dir: &Path) -> Vec<String> {

@@ -59,7 +59,7 @@ fn v1_log_and_snapshot_yield_the_same_state() {
     let bytes = fs::read(&path).expect("readable");
     let hash = *blake3::hash(&bytes).as_bytes();
     let file = snapshot::SnapshotFile { path, size_bytes: bytes.len() as u64, hash };
-    let applied = snapshot::read(&file).expect("readable");
+    let applied = snapshot::read(&file, &Default::default()).expect("readable");
     assert_eq!(applied.view.state, view.state);
     assert!(applied.view.events.iter().eq(view.events.iter()));
 
@@ -87,7 +87,7 @@ fn v1_mark_file_is_readable() {
 #[test]
 fn v1_metadata_records_are_readable() {
     let dir = tempfile::tempdir().expect("a folder");
-    let disk = Parts::open(dir.path(), 1, 1 << 20, false).expect("a disk").disk;
+    let disk = Parts::open(dir.path(), 1, 1 << 20, false, &Default::default()).expect("a disk").disk;
     let read = |name: &str| Bytes::from(fs::read(fixtures().join(name)).expect("readable"));
     for name in [Name::Identity, Name::Vote, Name::Committed, Name::Purged, Name::Snapshots] {
         disk.write(&[Op::Put { name, record: read(name.as_str()) }]).expect("written");

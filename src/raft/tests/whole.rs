@@ -186,7 +186,8 @@ fn partial_snapshot_is_removed_on_failure_or_next_start() {
     let snapshots = dir.path().join("snapshots");
     // A directory at the destination makes the rename fail.
     std::fs::create_dir_all(snapshots.join("empty.snapshot")).expect("made");
-    snapshot::write(&snapshots, &snapshot::Applied::default()).expect_err("no room for it");
+    snapshot::write(&snapshots, &snapshot::Applied::default(), &Default::default())
+        .expect_err("no room for it");
     let left = || std::fs::read_dir(&snapshots).expect("read").count();
     assert_eq!(left(), 1);
 

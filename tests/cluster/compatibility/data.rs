@@ -59,7 +59,7 @@ fn the_wal_replays_to_the_state_in_the_backup() {
         [(V0_1, 3), (V0_2, 4), (V0_3, 4), (V0_4, 5), (V0_5, 4), (V0_6, 3), (V0_7, 10), (V0_8, 15)]
     {
         let directory = release.unpack();
-        let state = nodectl_raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
+        let state = nodectl_raft::examine(&directory.path().join("server/raft"), None).unwrap().view.state;
 
         let mut expected = backed_up(directory.path()).state;
         if matches!(release.feature_level, 2..=4 | 6..=8) {
@@ -84,7 +84,8 @@ fn the_wal_replays_to_the_state_in_the_backup() {
 fn the_snapshot_of_a_restored_server_holds_the_backup() {
     for release in RELEASES {
         let directory = release.unpack();
-        let restored = nodectl_raft::examine(&directory.path().join("restored/raft")).unwrap().view.state;
+        let restored =
+            nodectl_raft::examine(&directory.path().join("restored/raft"), None).unwrap().view.state;
         let original = backed_up(directory.path()).state;
 
         assert_eq!(restored.incarnation, original.incarnation + 1, "{}", release.version);
@@ -123,7 +124,7 @@ fn the_history_of_0_5_keeps_its_requests_and_events() {
 #[test]
 fn the_operation_of_0_6_holds_its_suspended_app() {
     let directory = V0_6.unpack();
-    let state = nodectl_raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
+    let state = nodectl_raft::examine(&directory.path().join("server/raft"), None).unwrap().view.state;
     let app = state.apps.keys().find(|key| key.app.as_str() == "notes-store").unwrap();
 
     let start = Action::SetStopped { app: app.clone(), stopped: false };
@@ -138,7 +139,7 @@ fn the_operation_of_0_6_holds_its_suspended_app() {
 fn the_log_and_the_snapshot_of_0_7_have_its_kept_layer() {
     let directory = V0_7.unpack();
     for store in ["server/raft", "restored/raft"] {
-        let state = nodectl_raft::examine(&directory.path().join(store)).unwrap().view.state;
+        let state = nodectl_raft::examine(&directory.path().join(store), None).unwrap().view.state;
         let media = state.apps.keys().find(|key| key.app.as_str() == "media").unwrap();
 
         // Not `kept_layers`, which leaves out those on the nodes that a restore has removed.

@@ -53,7 +53,7 @@ fn a_test_run_fails_on_a_server_and_a_worker_of_0_7_and_a_restart_of_both_succee
         // A server that runs 0.8 fails too, because the worker keeps the cluster's level down.
         for replaced_version in ["0.7.0", "0.8.0"] {
             assert_test_run_fails(&server, replaced_version);
-            let state = nodectl_raft::examine(&server.data.join("raft")).unwrap().view.state;
+            let state = nodectl_raft::examine(&server.data.join("raft"), None).unwrap().view.state;
             assert_eq!(state.feature_level, 7);
         }
 

@@ -21,7 +21,8 @@ const VARIABLE_BYTES: usize = 4000;
 fn grow(stage: &Stage) {
     let dir = stage.data.join("nodes/node-1/raft");
     load::runtime().block_on(async {
-        let config = nodectl_raft::Config { bootstrap: false, ..nodectl_raft::Config::new(dir) };
+        let key = crate::workers::storage_key(&dir);
+        let config = nodectl_raft::Config { key, bootstrap: false, ..nodectl_raft::Config::new(dir) };
         let store = nodectl_raft::open(config).await.expect("nobody has it open");
         let state = wait_for_leadership(&store).await;
         let (key, release) = state.releases.iter().next().expect("the app was deployed");

@@ -216,8 +216,9 @@ fn a_worker_answers_tls_alpn_when_port_80_is_blocked() {
             Ok(stage.ok_at("node-1", &["status", "shop"]))
         });
         wait_for("the certificate", SOON, || pebble.served(address, HOST));
-        let projection = fs::read(stage.socket(&worker).with_file_name("projection")).unwrap();
-        assert!(!String::from_utf8_lossy(&projection).contains("PRIVATE KEY"));
+        let projection = stage.socket(&worker).with_file_name("projection");
+        assert!(fs::exists(&projection).unwrap());
+        assert!(!workers::holders(projection.parent().unwrap(), b"PRIVATE KEY").contains(&projection));
 
         for node in stage.addresses().values() {
             wait_for_text("200 OK", || pebble.curl(&format!("--include http://{node}:9000/")));

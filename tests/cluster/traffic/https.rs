@@ -160,8 +160,9 @@ fn uploaded_certificates_are_served_for_the_cluster_domain_and_stored_encrypted(
         );
         assert_eq!(site.node.json(&["ingress", "cert", "ls"])["certificates"].as_array().unwrap().len(), 1);
         assert!(!site.nodectl("secret ls").unwrap().contains("apps.test"));
-        let stored = |label: &str| tool(&site.node.data, &format!("grep -rl BEGIN.{label} raft")).is_ok();
-        assert!(stored("CERTIFICATE") && !stored("*PRIVATE"));
+        let stored =
+            |text: &str| !crate::workers::holders(&site.node.data.join("raft"), text.as_bytes()).is_empty();
+        assert!(stored("BEGIN CERTIFICATE") && !stored("PRIVATE KEY"));
 
         site.nodectl("secret rotate-key").unwrap();
         site.node.interrupt();
