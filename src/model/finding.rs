@@ -1,4 +1,4 @@
-//! A finding is one thing that a rule has to say about a change: a note, a warning, a need for consent or a refusal.
+//! A finding is one thing that a rule has to say about a change, or a check about a running app or the cluster.
 //!
 //! Code acts on a finding's code and level, never on its text. It becomes a sentence last, with [`Finding::sentence`].
 
@@ -52,6 +52,8 @@ pub struct Finding {
 pub enum Level {
     Note,
     Warning,
+    /// Something that runs does not work now.
+    Problem,
     NeedsConsent,
     Refusal(Cause),
 }
@@ -80,6 +82,8 @@ pub enum Means {
     ManifestLine(String),
     /// Accepting the finding: an answer, a flag or a checkbox.
     Consent,
+    /// Steps in words, where no single command will do.
+    Advice(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,6 +119,10 @@ impl Finding {
         Self::new(Level::Warning, subject, text.into())
     }
 
+    pub fn problem(subject: impl Display, text: impl Into<String>) -> Self {
+        Self::new(Level::Problem, subject, text.into())
+    }
+
     /// A refusal that the cluster's state causes.
     pub fn conflict(subject: impl Display, text: impl Into<String>) -> Self {
         Self::new(Level::Refusal(Cause::Conflict), subject, text.into())
@@ -141,7 +149,7 @@ impl Finding {
         }
     }
 
-    fn new(level: Level, subject: impl Display, text: String) -> Self {
+    pub fn new(level: Level, subject: impl Display, text: String) -> Self {
         Self {
             code: String::new(),
             level,
@@ -206,6 +214,7 @@ impl Finding {
                 Means::ManifestLine(line) => {
                     sentence += &format!("; to {purpose}, write {line} in the manifest")
                 }
+                Means::Advice(advice) => sentence += &format!("; fix: {advice}"),
                 Means::Consent => {}
             }
         }

@@ -32,7 +32,7 @@ fn values_and_logs_keep_their_commands() {
         ConfigValue { variable: "HELP".into(), value: "run `nodectl status`".into(), ..Default::default() };
     node.scripts.show_config.answer(ShowConfigReply { values: vec![value], ..Default::default() });
     let line = "see `nodectl logs shop`; its last lines:\nnodectl status";
-    node.scripts.why.answer(WhyReply { lines: vec![line.into()] });
+    node.scripts.why.answer(WhyReply { lines: vec![line.into()], ..Default::default() });
 
     for format in ["human", "json"] {
         let stdout = |args: &[&str]| node.run(&[args, &["--context", "local", "-o", format]].concat()).stdout;

@@ -101,7 +101,7 @@ fn why_prints_the_server_explanation() {
     let node = Node::start();
     let lines =
         vec!["shop/web needs 64 GB of memory".into(), "the largest free is 22.9 GB, on node-1".into()];
-    node.scripts.why.answer(WhyReply { lines });
+    node.scripts.why.answer(WhyReply { lines, ..Default::default() });
     node.run(&["why", "shop/web"]).matches("why", &[]);
     node.run(&["why", "node-1", "-o", "json"]).matches("why-json", &[]);
     assert_eq!(node.scripts.why.requests()[1].target, "node-1");
@@ -237,7 +237,7 @@ fn server_errors_are_printed_and_exit_with_1() {
 fn broken_pipe_is_not_an_error() {
     let node = Node::start();
     let lines = (0..20_000).map(|n| format!("line {n}")).collect();
-    node.scripts.why.answer(WhyReply { lines });
+    node.scripts.why.answer(WhyReply { lines, ..Default::default() });
 
     let mut child = node
         .command(&["why", "shop"])

@@ -382,6 +382,7 @@ impl Event {
 pub struct Why {
     pub target: String,
     pub lines: Vec<String>,
+    pub findings: Vec<super::Finding>,
 }
 
 #[derive(Serialize)]

@@ -24,6 +24,8 @@ pub struct Remedy {
     pub command: Option<String>,
     pub manifest_line: Option<String>,
     pub consent: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub advice: Option<String>,
 }
 
 impl Finding {
@@ -31,6 +33,7 @@ impl Finding {
         let level = match finding.level {
             Level::Note => "note",
             Level::Warning => "warning",
+            Level::Problem => "problem",
             Level::NeedsConsent => "needs_consent",
             Level::Refusal(_) => "refusal",
         };
@@ -60,11 +63,17 @@ impl Finding {
 
 impl Remedy {
     fn new(remedy: &finding::Remedy) -> Self {
-        let mut view =
-            Self { purpose: remedy.purpose.clone(), command: None, manifest_line: None, consent: false };
+        let mut view = Self {
+            purpose: remedy.purpose.clone(),
+            command: None,
+            manifest_line: None,
+            consent: false,
+            advice: None,
+        };
         match &remedy.means {
             Means::Command(command) => view.command = Some(command.clone()),
             Means::ManifestLine(line) => view.manifest_line = Some(line.clone()),
+            Means::Advice(advice) => view.advice = Some(advice.clone()),
             Means::Consent => view.consent = true,
         }
         view

@@ -27,7 +27,7 @@ mod tests;
 
 pub use down_apps::describe_down_apps;
 pub(crate) use quorum::watch as watch_quorum;
-pub use rules::{DATABASE_DOWN, fix, rule_names};
+pub use rules::{DATABASE_DOWN, DATABASE_LOCKED, DATABASE_MEMORY, fix, rule_names};
 pub(crate) use send::readable;
 pub use send::{BLOCKED, is_blocked, send_test};
 

@@ -10,6 +10,7 @@ pub use nodectl_model::cluster::services::RECEIVERS;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::{Setting, SettingChange};
 use nodectl_model::event::{EventKind, Fact, Notice};
+use nodectl_model::finding::{Finding, Level};
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::tenant::self_service::ALERT_RECEIVERS;
 use serde::{Deserialize, Serialize};
@@ -101,6 +102,17 @@ impl Alert {
             alert.team = CLUSTER_TEAM.to_owned();
         }
         alert
+    }
+
+    /// An alert is a finding that lasts. Its rule is the finding's code.
+    pub fn of_finding(finding: &Finding, app: Option<&AppKey>) -> Self {
+        Self::new(&finding.code, app, &finding.subject, &finding.text)
+            .critical(finding.level == Level::Problem)
+    }
+
+    pub fn to_finding(&self) -> Finding {
+        let level = if self.is_critical { Level::Problem } else { Level::Warning };
+        Finding::new(level, &self.subject, self.summary.clone()).with_code(&self.rule)
     }
 
     pub fn id_of(rule: &str, app: Option<&AppKey>, subject: &str) -> String {

@@ -148,10 +148,15 @@ impl Upstream {
     }
 }
 
-/// The databases that the app's current releases name.
-pub fn databases(state: &ClusterState, app: &App) -> Vec<AppKey> {
+/// The apps, databases and outside services that the app's current releases name.
+pub fn current_callees(state: &ClusterState, app: &App) -> Vec<AppKey> {
     let current = callees(state, app).into_iter().filter(|(_, during_ms)| *during_ms.end() == u64::MAX);
-    current.map(|(key, _)| key).filter(|key| state.database(key).is_some()).collect()
+    current.map(|(key, _)| key).collect()
+}
+
+/// The databases among the [`current_callees`].
+pub fn databases(state: &ClusterState, app: &App) -> Vec<AppKey> {
+    current_callees(state, app).into_iter().filter(|key| state.database(key).is_some()).collect()
 }
 
 /// The apps of other tenants that the app names, but may not call now. Anyone who may view the app can find that out.

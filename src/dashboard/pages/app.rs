@@ -160,7 +160,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
             (section("Placement", topology::legend(), topology::render(context, instances.clone(), false)))
         } },
         topology::instance_table(context, &instances),
-        why(context, target).await,
+        why(context, target, &warnings).await,
         activity::recent(context, target),
     ]
 }
@@ -174,10 +174,15 @@ fn deploy_warnings(status: &v1::AppStatus) -> Html {
     } }
 }
 
-pub(super) async fn why(context: &Context, target: &str) -> Html {
+/// Leaves out the lines that the page has `shown` above.
+pub(super) async fn why(context: &Context, target: &str, shown: &[String]) -> Html {
     let request = v1::WhyRequest { target: target.to_owned(), stale: true, ..Default::default() };
     let body = match context.sample(rpc::apps::WHY, request).await {
-        Ok(reply) => widgets::list(&reply.lines),
+        Ok(reply) => {
+            let lines: Vec<String> =
+                reply.lines.iter().filter(|line| !shown.contains(line)).cloned().collect();
+            widgets::list(&lines)
+        }
         Err(error) => widgets::unavailable(&error),
     };
     section("Why", widgets::hint(&format!("nodectl why {}", widgets::quote(target))), body)

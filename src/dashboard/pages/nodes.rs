@@ -163,7 +163,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         },
         charts,
         topology::instance_table(context, &instances),
-        app::why(context, name).await,
+        app::why(context, name, &[]).await,
         section("Disk", html! {}, disk(context, name).await),
         section("If this node is lost", html! {}, simulation(context, request).await),
     ];

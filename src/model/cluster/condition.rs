@@ -10,6 +10,7 @@ use crate::apply::Effects;
 use crate::cluster::node::{Node, NodeStatus};
 use crate::command::{Rejection, Reply};
 use crate::event::Fact;
+use crate::finding::{Finding, Level, Means};
 use crate::ids::{AppKey, Digest, NodeId, NodeName, RaftId};
 use crate::instance::Phase;
 use crate::state::ClusterState;
@@ -157,17 +158,28 @@ impl Kind {
         Kind::ALL.into_iter().find(|kind| kind.as_str() == name)
     }
 
-    pub fn severity(self) -> &'static str {
-        if self <= Kind::LinkBlocked { "critical" } else { "warning" }
+    pub fn level(self) -> Level {
+        if self <= Kind::LinkBlocked { Level::Problem } else { Level::Warning }
     }
 
-    /// The operator's next step.
+    pub fn severity(self) -> &'static str {
+        if self.level() == Level::Problem { "critical" } else { "warning" }
+    }
+
+    /// The operator's next step, for a condition of the node or app `subject`.
+    pub fn fix_for(self, subject: &str) -> String {
+        self.fix().replace("NODE", subject)
+    }
+
+    /// The operator's next step. `NODE` stands for the node's name.
     pub fn fix(self) -> &'static str {
         match self {
             Kind::QuorumLost => {
                 "bring the missing servers back; only if they are gone for good, stop a surviving server and run `nodectl cluster recover` on it"
             }
-            Kind::NodeDown => "start it again, or remove it with `nodectl node rm` if it is gone for good",
+            Kind::NodeDown => {
+                "start it again, or remove it with `nodectl node rm NODE` if it is gone for good"
+            }
             Kind::NodeUnreachable => {
                 "allow that TCP port between all nodes, or correct the address with `nodectl node address --advertise`; no new instances are placed there until then"
             }
@@ -313,11 +325,27 @@ impl Condition {
     fn of_app(kind: Kind, app: &AppKey, message: String) -> Self {
         Self { kind, node: None, app: Some(app.clone()), message }
     }
+
+    /// Its node, or else its app. Empty for a condition of the whole cluster.
+    pub fn subject(&self) -> String {
+        let node = self.node.as_ref().map(ToString::to_string);
+        node.or_else(|| self.app.as_ref().map(ToString::to_string)).unwrap_or_default()
+    }
+
+    pub fn fix(&self) -> String {
+        self.kind.fix_for(&self.subject())
+    }
+
+    /// The form in which `why` and alerts report it.
+    pub fn to_finding(&self) -> Finding {
+        let finding = Finding::new(self.kind.level(), self.subject(), self.message.clone());
+        finding.with_code(self.kind.as_str()).with_remedy("fix it", Means::Advice(self.fix()))
+    }
 }
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}; fix: {}", self.kind.as_str(), self.message, self.kind.fix())
+        write!(f, "{}: {}", self.kind.as_str(), self.to_finding().sentence())
     }
 }
 

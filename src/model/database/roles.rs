@@ -99,6 +99,11 @@ impl Roles {
         matches!(self.phase, Phase::Opening | Phase::Serving | Phase::SteppingDown)
     }
 
+    /// Whether the database accepts no connections now.
+    pub fn is_down(&self) -> bool {
+        self.blocked.is_some() || self.phase != Phase::Serving
+    }
+
     /// The state of the database in a few words.
     pub fn summary(&self) -> String {
         let summary = match (&self.blocked, self.phase) {

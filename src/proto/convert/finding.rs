@@ -8,6 +8,7 @@ impl From<&Finding> for v1::Finding {
         let level = match finding.level {
             Level::Note => FindingLevel::Note,
             Level::Warning => FindingLevel::Warning,
+            Level::Problem => FindingLevel::Problem,
             Level::NeedsConsent => FindingLevel::NeedsConsent,
             Level::Refusal(_) => FindingLevel::Refusal,
         };
@@ -38,6 +39,7 @@ impl From<&v1::Finding> for Finding {
         let level = match (wire.level(), wire.cause()) {
             (FindingLevel::Note, _) => Level::Note,
             (FindingLevel::Warning, _) => Level::Warning,
+            (FindingLevel::Problem, _) => Level::Problem,
             (FindingLevel::NeedsConsent, _) => Level::NeedsConsent,
             (FindingLevel::Refusal, RefusalCause::FailedPrecondition) => Level::Refusal(Cause::Conflict),
             (FindingLevel::Refusal, RefusalCause::InvalidArgument) => Level::Refusal(Cause::Invalid),
@@ -61,6 +63,7 @@ fn write_remedy(remedy: &Remedy) -> v1::FindingRemedy {
     let means = match &remedy.means {
         Means::Command(command) => finding_remedy::Means::Command(command.clone()),
         Means::ManifestLine(line) => finding_remedy::Means::ManifestLine(line.clone()),
+        Means::Advice(advice) => finding_remedy::Means::Advice(advice.clone()),
         Means::Consent => finding_remedy::Means::Consent(true),
     };
     v1::FindingRemedy { purpose: remedy.purpose.clone(), means: Some(means) }
@@ -70,6 +73,7 @@ fn read_remedy(wire: &v1::FindingRemedy) -> Option<Remedy> {
     let means = match wire.means.clone()? {
         finding_remedy::Means::Command(command) => Means::Command(command),
         finding_remedy::Means::ManifestLine(line) => Means::ManifestLine(line),
+        finding_remedy::Means::Advice(advice) => Means::Advice(advice),
         finding_remedy::Means::Consent(_) => Means::Consent,
     };
     Some(Remedy { purpose: wire.purpose.clone(), means })

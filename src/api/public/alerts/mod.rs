@@ -9,6 +9,7 @@ use crate::public::scope::Scope;
 use nodectl_controller::alert::records::{Alert, Records};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::condition::Kind;
+use nodectl_model::finding::Finding;
 use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::Role;
 use nodectl_model::time::Timestamp;
@@ -158,8 +159,8 @@ fn status(records: &Records, alert: &Alert, now: Timestamp) -> &'static str {
     }
 }
 
-/// Lines for `nodectl why`: the firing alerts of the subject, and who was notified.
-pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
+/// For `nodectl why`: the firing alerts of the subject, and who was notified.
+pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<Finding> {
     let records = Records::of(state);
     let concerns = |alert: &&Alert| match subject {
         Subject::App(app) => alert.app.as_ref() == Some(app),
@@ -172,7 +173,7 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
         }
     };
 
-    let line = |alert: &Alert| {
+    let describe = |alert: &Alert| {
         let cause = alert.covered_by.as_ref().and_then(|id| records.alerts.get(id));
         let notified: Vec<&str> = alert.deliveries.keys().map(String::as_str).collect();
         let delivery = match (status(&records, alert, now), cause) {
@@ -188,7 +189,8 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
 
         let runbook =
             if alert.runbook.is_empty() { String::new() } else { format!("; runbook: {}", alert.runbook) };
-        format!("alert {} is firing: {} ({delivery}){runbook}", alert.rule, alert.summary)
+        let text = format!("alert {} is firing: {} ({delivery}){runbook}", alert.rule, alert.summary);
+        Finding { text, ..alert.to_finding() }
     };
 
     records
@@ -197,7 +199,7 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
         .map(Arc::as_ref)
         .filter(|alert| alert.is_firing())
         .filter(concerns)
-        .map(line)
+        .map(describe)
         .collect()
 }
 

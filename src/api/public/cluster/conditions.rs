@@ -11,6 +11,7 @@ use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::records::Unreadable;
 use nodectl_model::command::Action;
+use nodectl_model::finding::Finding;
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::probe;
@@ -120,8 +121,27 @@ impl Api {
     }
 }
 
-/// Whether `why` should mention the condition: it is about the subject or a node that runs it.
-pub(crate) fn concerns(state: &ClusterState, condition: &Condition, subject: &Subject) -> bool {
+/// The conditions that `why` reports, as the caller may see them. Only administrators learn of other apps' volumes.
+pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for mut condition in state.conditions(now).into_iter().filter(|it| concerns(state, it, subject)) {
+        if matches!(subject, Subject::Node(_)) {
+            condition = with_down_apps(state, condition, now);
+        }
+        if !crate::auth::is_administrator()
+            && let Some(end) = disk_users_start(&condition.message)
+        {
+            condition.message.truncate(end);
+        }
+
+        let finding = condition.to_finding();
+        findings.push(Finding { text: format!("{}: {}", finding.code, finding.text), ..finding });
+    }
+    findings
+}
+
+/// Whether the condition is about the subject, or a node that runs it.
+fn concerns(state: &ClusterState, condition: &Condition, subject: &Subject) -> bool {
     let of_app = |app: &AppKey| {
         let mut nodes = state.instances_of(app).filter_map(|instance| state.nodes.get(&instance.node));
         condition.app.as_ref() == Some(app) || nodes.any(|node| condition.node.as_ref() == Some(&node.name))
@@ -131,14 +151,6 @@ pub(crate) fn concerns(state: &ClusterState, condition: &Condition, subject: &Su
         Subject::App(app) => of_app(app),
         Subject::Process(process) | Subject::Instance { process, .. } => of_app(&process.app),
     }
-}
-
-/// The condition as the caller may see it. Only administrators learn of other apps' volumes.
-pub(crate) fn describe(mut condition: Condition) -> String {
-    if let Some(end) = disk_users_start(&condition.message).filter(|_| !crate::auth::is_administrator()) {
-        condition.message.truncate(end);
-    }
-    condition.to_string()
 }
 
 /// Adds the apps that stay down to the condition of a lost node. Only for administrators.
@@ -155,10 +167,10 @@ pub(crate) fn to_wire(condition: Condition) -> v1::ClusterCondition {
     v1::ClusterCondition {
         kind: condition.kind.as_str().into(),
         severity: condition.kind.severity().into(),
+        fix: condition.fix(),
         node: condition.node.map(|name| name.to_string()),
         app: condition.app.map(|key| key.app.to_string()),
         message: condition.message,
-        fix: condition.kind.fix().into(),
     }
 }
 

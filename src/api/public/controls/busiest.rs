@@ -1,14 +1,13 @@
 //! Names an app's busiest and refused clients for `why`, from the requests that the proxies have in memory.
 
 use super::blocks::trusted_proxies;
-use crate::public::scope::Scope;
-use crate::public::workloads::target;
 use crate::{Api, auth};
 use futures_util::future::join_all;
 use nodectl_model::ClusterState;
+use nodectl_model::app::App;
 use nodectl_model::cluster::addresses::is_private;
 use nodectl_model::cluster::node::NodeStatus;
-use nodectl_model::ids::AppKey;
+use nodectl_model::ids::{AppKey, ProcessName};
 use nodectl_model::ingress::controls::{Network, NetworkSet};
 use nodectl_proto::v1;
 use std::cmp::Reverse;
@@ -54,24 +53,19 @@ struct Context<'a> {
 }
 
 impl Api {
-    /// Empty unless `subject` names an app or a process that has a busy client, or refuses most requests.
+    /// Empty unless the app, or its `process`, has a busy client or refuses most requests.
     pub(crate) async fn explain_clients(
         &self,
         state: &ClusterState,
-        tenant: &str,
-        subject: &str,
+        app: &App,
+        process: Option<&ProcessName>,
     ) -> Vec<String> {
-        let Some((scope, subject)) = Scope::of(tenant).ok().zip(target::parse(subject).ok()) else {
-            return Vec::new();
-        };
-        let Ok(app) = scope.app(state, subject.app.as_str()) else { return Vec::new() };
-
         let now_ms = self.store.now().unix_ms;
         let since_ms = now_ms.saturating_sub(PERIOD_MINUTES * 60_000).max(app.created_at.unix_ms);
         let query = v1::NodeAccessLogRequest {
             tenant: app.key.tenant.to_string(),
             app: app.key.app.to_string(),
-            process: subject.process.map(|process| process.to_string()).unwrap_or_default(),
+            process: process.map(ToString::to_string).unwrap_or_default(),
             after_unix_nanos: since_ms.saturating_mul(1_000_000),
         };
         let visits = self.recent_visits(state, query).await;

@@ -124,7 +124,7 @@ impl Api {
         }
         if let Some(app) = only.filter(|_| !request.brief && request.until_ms.is_none()) {
             reply.maintenance = crate::public::controls::maintenance::describe(&state, app);
-            reply.clients = Box::pin(self.explain_clients(&state, &request.tenant, &request.app)).await;
+            reply.clients = Box::pin(self.explain_clients(&state, app, None)).await;
         }
         reply.incidents = incidents.into_iter().map(|(incident, _)| incident).collect();
         Ok(reply)

@@ -2,9 +2,11 @@
 
 use crate::public::tasks::node_name;
 use nodectl_model::ClusterState;
+use nodectl_model::app::alert::{JOB_FAILED, JOB_LATE};
 use nodectl_model::app::job::JobSpec;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::cluster::records::JOB_RUN;
+use nodectl_model::finding::Finding;
 use nodectl_model::task::State;
 use nodectl_model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, JobKey, Run, RunTask, Trigger};
 use nodectl_model::time::Timestamp;
@@ -12,9 +14,9 @@ use nodectl_proto::v1;
 use nodectl_scheduler::explain::Subject;
 use nodectl_scheduler::jobs::Upstreams;
 
-pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
+pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<Finding> {
     let Subject::App(app) = subject else { return Vec::new() };
-    let mut lines = Vec::new();
+    let mut findings = Vec::new();
     for (key, spec) in state.jobs_of(app) {
         let (runs, record) = (runs(state, &key, now), state.job_state(&key));
         let scheduled = state.scheduled_job(&key);
@@ -38,22 +40,30 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
             let verb = if run.finished_at_ms.is_some() { "" } else { "is " };
             facts.push(format!("run {} {verb}{}{detail}", run.number, run.state.replace('_', " ")));
         }
-        lines.push(format!("job {}: {}", key.name, facts.join("; ")));
+        let schedule = format!("job {}: {}", key.name, facts.join("; "));
 
         let health = state.job_health(&key);
         let is_failure = |run: &v1::JobRun| {
             run.started_at_ms.is_some() && !["cancelled", "succeeded"].contains(&run.state.as_str())
         };
         let is_explained = health.failed_backfills.is_empty() && last_ended.is_some_and(is_failure);
-        for problem in health.problems(&key, now) {
+        let problems = health.problems(&key, now);
+        if is_explained && problems.iter().any(|problem| !problem.is_late) {
+            findings.push(Finding::problem(&key, schedule).with_code(JOB_FAILED));
+        } else {
+            findings.push(Finding::note(&key, schedule).with_code("job"));
+        }
+        for problem in problems {
             if problem.is_late || !is_explained {
-                let verdict = if problem.is_late { "late" } else { "failing" };
-                lines.push(format!("job {} is {verdict}: {}", key.name, problem.message));
+                let (code, verdict) =
+                    if problem.is_late { (JOB_LATE, "late") } else { (JOB_FAILED, "failing") };
+                let text = format!("job {} is {verdict}: {}", key.name, problem.message);
+                findings.push(Finding::problem(&key, text).with_code(code));
             }
         }
     }
 
-    lines
+    findings
 }
 
 pub(super) fn job(state: &ClusterState, key: &JobKey, spec: &JobSpec, now: Timestamp) -> v1::Job {

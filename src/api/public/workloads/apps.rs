@@ -132,7 +132,7 @@ impl v1::apps_server::Apps for Api {
         let request = request.into_inner();
         let query = Query { tenant: tenant(&request.tenant)?, only: None, api: self.clone() };
         let view = self.view(request.stale).await?;
-        let reply = query.answer(&view)?;
+        let reply = query.answer(&view).await?;
         Ok(Response::new(v1::ListAppsReply {
             apps: reply.apps,
             index: reply.index,
@@ -154,19 +154,13 @@ impl v1::apps_server::Apps for Api {
         };
         let query = Query { tenant: tenant(&request.tenant)?, only, api: self.clone() };
         let view = self.view(request.stale).await?;
-        let mut first = query.answer(&view)?;
+        let first = query.answer(&view).await?;
         if !request.follow {
-            query.add_warnings(&*self.host, &view, &mut first).await;
             return Ok(Response::new(self.until_stopped(futures_util::stream::iter([Ok(first)]))));
         }
 
-        let watch = StatusWatch {
-            query,
-            host: self.host.clone(),
-            watch: self.store.watch(),
-            last: None,
-            changes_only: request.changes_only,
-        };
+        let watch =
+            StatusWatch { query, watch: self.store.watch(), last: None, changes_only: request.changes_only };
         Ok(Response::new(
             self.until_cut_off(request.stale, futures_util::stream::unfold(Some(watch), StatusWatch::step)),
         ))
@@ -347,11 +341,7 @@ impl v1::apps_server::Apps for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         let view = self.view(request.stale).await?;
-        let explanation = self.explain(&view, &tenant, &request.target)?;
-        let mut lines = Box::pin(self.explain_evidence(&view.state, &tenant, &request.target)).await;
-        lines.extend(explanation);
-        lines.extend(Box::pin(self.explain_clients(&view.state, &request.tenant, &request.target)).await);
-        Ok(Response::new(v1::WhyReply { lines }))
+        Ok(Response::new(Box::pin(self.explain(&view, &tenant, &request.target)).await?))
     }
 }
 

@@ -73,7 +73,8 @@ pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
     let message = WhyRequest { tenant: String::new(), target: thing.clone(), stale: args.stale };
     let reply = client.apps().await?.why(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
-        return out.json(&views::Why { target: thing, lines: reply.lines });
+        let findings = reply.findings.iter().map(|wire| views::Finding::new(&wire.into())).collect();
+        return out.json(&views::Why { target: thing, lines: reply.lines, findings });
     }
     for line in &reply.lines {
         out.prose(plain(line), 2)?;

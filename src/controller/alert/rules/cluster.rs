@@ -4,7 +4,7 @@ use super::{Inputs, Observation, ZONE_DOWN};
 use crate::alert::describe_down_apps;
 use crate::alert::records::Alert;
 use nodectl_model::app::volume::copies::program;
-use nodectl_model::cluster::condition::{Condition, Kind};
+use nodectl_model::cluster::condition::Kind;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{NodeId, Zone};
 use nodectl_model::time::Timestamp;
@@ -90,22 +90,23 @@ fn zone_down(inputs: &Inputs<'_>, zone: &Zone, size: usize, down: &[&Node]) -> O
 }
 
 pub(super) fn conditions(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<Observation>) {
-    for Condition { kind, node, app, message } in inputs.state.own_conditions(inputs.now) {
+    for condition in inputs.state.own_conditions(inputs.now) {
+        let kind = condition.kind;
         if matches!(kind, Kind::NodeDown | Kind::Rehearsal) {
             continue;
         }
 
         // An alert may be read after the volume is back, when the condition's command would restore older data.
-        let message = match (kind, &app, message.split_once("; ")) {
-            (Kind::VolumeMissing | Kind::VolumeStranded, Some(app), Some((problem, _))) => {
-                format!("{problem}; `{} why {app}` names its newest copy", program(app))
-            }
-            _ => message,
-        };
+        let mut finding = condition.to_finding();
+        let app = condition.app;
+        if matches!(kind, Kind::VolumeMissing | Kind::VolumeStranded)
+            && let Some(app) = &app
+            && let Some((problem, _)) = condition.message.split_once("; ")
+        {
+            finding.text = format!("{problem}; `{} why {app}` names its newest copy", program(app));
+        }
 
-        let subject = node.map(|name| name.to_string()).or_else(|| app.as_ref().map(ToString::to_string));
-        let alert = Alert::new(kind.as_str(), app.as_ref(), &subject.unwrap_or_default(), &message);
-        let mut alert = alert.critical(kind.severity() == "critical");
+        let mut alert = Alert::of_finding(&finding, app.as_ref());
         if kind == Kind::ImageUnavailable {
             let any_outage = || outages.recent(inputs.now, Duration::MAX);
             alert.covered_by = outages.covering(inputs, &alert.id).or_else(any_outage);

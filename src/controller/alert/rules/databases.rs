@@ -8,7 +8,6 @@ use super::{
 use crate::alert::records::Alert;
 use nodectl_model::ClusterState;
 use nodectl_model::database::Database;
-use nodectl_model::database::roles::Phase;
 use nodectl_model::database::usage::Resource;
 use std::time::Duration;
 
@@ -34,7 +33,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
 
         let alert = |rule, summary: String| Alert::new(rule, Some(key), key.app.as_str(), &summary);
         let members = roles.standbys.len() + 1;
-        if roles.blocked.is_some() || roles.phase != Phase::Serving {
+        if roles.is_down() {
             // No outage covers it: the database is meant to survive one.
             let alert = alert(DATABASE_DOWN, format!("database {key} accepts no connections"));
             let delay = if roles.blocked.is_some() { Duration::ZERO } else { DOWN_DELAY };

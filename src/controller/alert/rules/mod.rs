@@ -32,8 +32,8 @@ pub(super) const RECEIVER_FAILING: &str = Kind::ReceiverFailing.as_str();
 pub const DATABASE_DOWN: &str = "database-down";
 const DATABASE_DEGRADED: &str = "database-degraded";
 const DATABASE_CONNECTIONS: &str = "database-connections";
-const DATABASE_LOCKED: &str = "database-locked";
-const DATABASE_MEMORY: &str = "database-memory";
+pub const DATABASE_LOCKED: &str = "database-locked";
+pub const DATABASE_MEMORY: &str = "database-memory";
 const DATABASE_DISK: &str = "database-disk";
 const DATABASE_WRAPAROUND: &str = "database-wraparound";
 const OPERATION_BLOCKED: &str = "operation-blocked";
@@ -188,7 +188,9 @@ pub fn fix(alert: &Alert) -> String {
         RECEIVER_FAILING => {
             format!("run `nodectl alert test {subject}`, and add it again if its settings are wrong")
         }
-        rule => Kind::from_name(rule).map_or("no action is needed", Kind::fix).into(),
+        rule => {
+            Kind::from_name(rule).map_or_else(|| "no action is needed".into(), |kind| kind.fix_for(subject))
+        }
     };
 
     match &alert.app {

@@ -7,17 +7,22 @@ use nodectl_controller::usage::History;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{AUTHENTICATOR_MISSING, AlertSpec, DEPLOY_FAILED};
 use nodectl_model::app::{App, DeploymentStatus};
+use nodectl_model::finding::{Finding, Level};
 use nodectl_model::ids::AppKey;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
+
+pub(super) const FAILING_REQUESTS: &str = "failing-requests";
+pub(super) const REJECTED_REQUESTS: &str = "rejected-requests";
+const MAINTENANCE: &str = "maintenance";
 
 /// The findings of the apps of one state.
 pub(in crate::public::workloads) struct Findings<'a> {
     state: &'a ClusterState,
     usage: History,
     /// Firing and not silenced, the critical ones first.
-    alerts: BTreeMap<AppKey, Vec<v1::AppFinding>>,
+    alerts: BTreeMap<AppKey, Vec<Finding>>,
     now: Timestamp,
 }
 
@@ -32,52 +37,52 @@ impl<'a> Findings<'a> {
         let mut alerts = BTreeMap::<AppKey, Vec<_>>::new();
         for alert in firing {
             let Some(app) = alert.app.clone() else { continue };
-            alerts.entry(app).or_default().push(v1::AppFinding {
-                alert: alert.rule.clone(),
-                message: alert.summary.clone(),
-                is_critical: alert.is_critical,
-                fails_requests: alert.rule == nodectl_controller::alert::DATABASE_DOWN,
-                is_maintenance: false,
-            });
+            alerts.entry(app).or_default().push(alert.to_finding());
         }
         Self { state, usage: api.host.usage(), alerts, now }
     }
 
     /// The worst first.
     pub fn of(&self, app: &App) -> Vec<v1::AppFinding> {
-        let failures = self.failures(app).into_iter().map(|message| v1::AppFinding {
-            alert: String::new(),
-            message,
-            is_critical: true,
-            fails_requests: true,
-            is_maintenance: false,
-        });
-        let rejections = self.rejections(app).map(|message| v1::AppFinding { message, ..Default::default() });
+        let (failures, warnings): (Vec<_>, Vec<_>) =
+            self.of_requests(app).into_iter().partition(|finding| finding.level == Level::Problem);
 
         // An alert resolves a little after its cause ends. For these two, the state tells at once.
         let last = self.state.deployments_of(&app.key).last();
         let is_deployed = last.is_some_and(|deployment| deployment.status == DeploymentStatus::Done);
-        let is_current = |finding: &&v1::AppFinding| match finding.alert.as_str() {
+        let is_current = |finding: &&Finding| match finding.code.as_str() {
             AUTHENTICATOR_MISSING => false,
             DEPLOY_FAILED => !is_deployed,
             _ => !app.removing,
         };
-        let alerts = self.alerts.get(&app.key).into_iter().flatten().filter(is_current).cloned();
-        let maintenance = maintenance::describe(self.state, app).into_iter().map(|message| v1::AppFinding {
-            message,
-            is_maintenance: true,
-            ..Default::default()
-        });
-        failures.chain(alerts).chain(maintenance).chain(rejections).collect()
+        let alerts = self.alerts.get(&app.key).into_iter().flatten().filter(is_current);
+        let alerts = alerts.map(|finding| v1::AppFinding { alert: finding.code.clone(), ..to_wire(finding) });
+        failures.iter().map(to_wire).chain(alerts).chain(warnings.iter().map(to_wire)).collect()
+    }
+
+    /// The reasons for which clients do not get the app's answer.
+    pub fn of_requests(&self, app: &App) -> Vec<Finding> {
+        let key = &app.key;
+        let mut findings = Vec::new();
+        for text in maintenance::describe(self.state, app) {
+            findings.push(Finding::warning(key, text).with_code(MAINTENANCE));
+        }
+        for text in self.failures(app) {
+            findings.push(Finding::problem(key, text).with_code(FAILING_REQUESTS));
+        }
+        findings.extend(
+            self.rejections(app).map(|text| Finding::warning(key, text).with_code(REJECTED_REQUESTS)),
+        );
+        findings
     }
 
     /// The sentence that says that most requests are rejected. It is only a warning, since one client can cause it.
-    pub fn rejections(&self, app: &App) -> Option<String> {
+    fn rejections(&self, app: &App) -> Option<String> {
         self.usage.recent_requests(&app.key).rejections.describe().filter(|_| !app.stopped && !app.removing)
     }
 
     /// The sentences that say that clients get errors, and why.
-    pub fn failures(&self, app: &App) -> Vec<String> {
+    fn failures(&self, app: &App) -> Vec<String> {
         let serving = app.serving.filter(|_| !app.stopped && !app.removing);
         let Some(release) = serving.and_then(|number| self.state.release(&app.key, number)) else {
             return Vec::new();
@@ -104,5 +109,16 @@ impl<'a> Findings<'a> {
         let deployed =
             deployments.filter(|it| it.status == DeploymentStatus::Done).filter_map(|it| it.finished_at);
         oldest_start.max(deployed.max())
+    }
+}
+
+fn to_wire(finding: &Finding) -> v1::AppFinding {
+    v1::AppFinding {
+        alert: String::new(),
+        message: finding.sentence(),
+        is_critical: finding.level == Level::Problem,
+        fails_requests: [FAILING_REQUESTS, nodectl_controller::alert::DATABASE_DOWN]
+            .contains(&finding.code.as_str()),
+        is_maintenance: finding.code == MAINTENANCE,
     }
 }

@@ -1,9 +1,12 @@
 //! An app's status, with its problems and their explanation.
 
 mod callers;
+mod checks;
+mod dependencies;
 mod evidence;
 pub(super) mod exposure;
 pub(super) mod findings;
+mod readiness;
 pub(crate) mod show;
 pub(super) mod watch;
 pub(crate) mod why;

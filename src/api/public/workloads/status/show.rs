@@ -1,36 +1,31 @@
 //! Derives an app's status from the state: counts, URLs and problems with suggested fixes. Pure.
 
-use crate::public::ingress::report::IngressReport;
+use super::checks::{self, Case, Reader};
 use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, Release};
+use nodectl_model::app::{App, AppSpec, Deployment, ProcessSpec, Release};
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::finding::{Finding, Level};
 use nodectl_model::ids::ProcessName;
-use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::instance::Instance;
 use nodectl_model::internal::tcp_services;
 use nodectl_model::project::main_process;
 use nodectl_model::routes::internal;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
-use nodectl_scheduler::{explain, wanted};
+use nodectl_scheduler::explain;
 use std::sync::Arc;
 
-/// An app as `status` and `app ls` show it. `wanted` chooses among its instances.
-pub(crate) fn app_status(
-    state: &ClusterState,
-    app: &App,
-    ingress: &IngressReport<'_>,
-    findings: Vec<v1::AppFinding>,
-    wanted: impl Fn(&Instance) -> bool,
-) -> v1::AppStatus {
+/// An app as `status` and `app ls` show it. `findings` are those about its requests and alerts.
+pub(super) fn app_status(case: &Case<'_>, reader: Reader, findings: Vec<v1::AppFinding>) -> v1::AppStatus {
+    let Case { state, app, ingress, .. } = *case;
     let release = target::release_of(state, app);
     let deployment = deployment_of(state, app);
-    let instances: Vec<&Arc<Instance>> = state.instances_of(&app.key).filter(|i| wanted(i)).collect();
-    let mut problems = problems(state, app, release, deployment, &instances);
-    if let Some(release) = release.filter(|_| !app.removing) {
-        problems.extend(ingress.problems(&app.key, &release.spec));
-    }
+    let checked = checks::run(case, reader);
+    let sentences = |level: Level| -> Vec<String> {
+        checked.iter().filter(|finding| finding.level == level).map(Finding::sentence).collect()
+    };
 
     let edits = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
     let last = state.deployments_of(&app.key).last().and_then(|it| state.release(&app.key, it.release));
@@ -52,11 +47,11 @@ pub(crate) fn app_status(
         internal: release.filter(|_| !state.is_trial()).and_then(|release| internal(app, &release.spec)),
         urls: release.map(|release| ingress.urls(&app.key, &release.spec)).unwrap_or_default(),
         processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
-        warnings: Vec::from_iter(state.same_machine_warning(&app.key)),
+        warnings: sentences(Level::Warning),
         project: state.membership_of(app).map(v1::ProjectSpec::from),
         has_hidden_project_apps: has_hidden_project_apps(state, app),
-        problems,
-        instances: instances.into_iter().map(|it| instance(state, it)).collect(),
+        problems: sentences(Level::Problem),
+        instances: case.instances.iter().map(|it| instance(state, it)).collect(),
     };
     status.update_state();
     status
@@ -126,7 +121,7 @@ pub(crate) fn fit<M: prost::Message>(
 }
 
 /// The running deployment, else the last that ended.
-fn deployment_of<'a>(state: &'a ClusterState, app: &'a App) -> Option<&'a Arc<Deployment>> {
+pub(super) fn deployment_of<'a>(state: &'a ClusterState, app: &'a App) -> Option<&'a Arc<Deployment>> {
     let running = app.deployment.and_then(|id| state.deployments.get(&(app.key.clone(), id)));
     running.or_else(|| state.deployments_of(&app.key).last())
 }
@@ -179,88 +174,4 @@ fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::Proc
 
     // One-off processes have no count to report.
     release.spec.processes.iter().filter(|(_, spec)| !spec.once).map(status).collect()
-}
-
-fn problems(
-    state: &ClusterState,
-    app: &App,
-    release: Option<&Arc<Release>>,
-    deployment: Option<&Arc<Deployment>>,
-    instances: &[&Arc<Instance>],
-) -> Vec<String> {
-    let mut problems = Vec::new();
-    if !app.removing
-        && let Some(failed) =
-            deployment.filter(|d| matches!(d.status, DeploymentStatus::Failed | DeploymentStatus::Reverted))
-    {
-        let end = if failed.status == DeploymentStatus::Reverted { "was reverted" } else { "failed" };
-        problems.push(format!("the deployment of v{} {end}: {}", failed.release, failed.message));
-    }
-
-    problems.extend(instances.iter().filter_map(|instance| instance_problem(state, instance)));
-    let failures = state.jobs_of(&app.key).filter_map(|(job, _)| {
-        let health = Some(state.job_health(&job)).filter(|health| !health.is_muted)?;
-        Some((health.failures()?, job))
-    });
-    problems.extend(
-        failures.map(|(failure, job)| format!("job {job}: {failure}; see `nodectl job history {job}`")),
-    );
-
-    if let Some(release) = release.filter(|_| !app.stopped && !app.removing && app.deployment.is_none()) {
-        for (name, spec) in &release.spec.processes {
-            let wanted = wanted(state, app, name, spec);
-            let placed = state
-                .instances_of(&app.key)
-                .filter(|i| i.process == *name && i.desired == Desired::Run)
-                .count();
-
-            let missing = (wanted as usize).saturating_sub(placed);
-            if missing > 0 {
-                let key = &app.key;
-                problems.push(format!(
-                    "{missing} of {wanted} {key}/{name} are not placed yet: see `nodectl why {key}/{name}`"
-                ));
-            }
-        }
-    }
-
-    problems
-}
-
-/// Describes an instance's problem, if it has one.
-fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String> {
-    let seen = &instance.observed;
-    let name = instance.name();
-    if let Some(node) = state.nodes.get(&instance.node).filter(|n| n.status == NodeStatus::Down) {
-        // A replaced instance matters only if it delays the app's removal.
-        let matters =
-            instance.desired == Desired::Run || state.app(&instance.app).is_some_and(|app| app.removing);
-        return matters.then(|| format!("{name} is on {}, which is down", node.name));
-    }
-    if instance.desired == Desired::Stop {
-        return None;
-    }
-
-    // A successful exit: of a one-off process, or of a worker between two runs.
-    let has_succeeded = seen.phase == Phase::Stopped && seen.last_exit == Some(Exit::Code(0));
-    if seen.has_completed() || seen.is_between_runs() || has_succeeded {
-        return None;
-    }
-
-    let reason = match (&seen.last_exit, &*seen.message) {
-        (Some(exit), "") => exit.to_string(),
-        (Some(exit), message) if seen.phase == Phase::Backoff => format!("{exit} ({message})"),
-        (_, message) => message.to_owned(),
-    };
-    match seen.phase {
-        Phase::Backoff | Phase::Stopped => {
-            let times =
-                if seen.failures > 1 { format!(", {} times in a row", seen.failures) } else { String::new() };
-            Some(format!("{name} {reason}{times}: see `nodectl logs {name}`"))
-        }
-        Phase::Running if seen.message.is_empty() => None,
-        Phase::Running if seen.ready => Some(format!("{name} is serving, but {}", seen.message)),
-        Phase::Running => Some(format!("{name} is running but not ready: {}", seen.message)),
-        _ => None,
-    }
 }

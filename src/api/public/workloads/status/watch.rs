@@ -1,20 +1,18 @@
 //! The replies and streams of `Apps/List`, `Apps/Status` and `Apps/WatchDeployment`.
 
+use super::checks::{Case, Inspection, Reader};
 use super::findings::Findings;
 use super::{show, why};
-use crate::host::Host;
-use crate::public::workloads::configuration::passwords;
-use crate::public::workloads::rollout::refusals::exposed_routes;
 use crate::public::workloads::rollout::reports::{kills, restore_points};
 use crate::public::workloads::{redact, target};
 use crate::stream::stopped;
 use crate::{Api, Fault, View, Watch, auth};
 use nodectl_model::ClusterState;
+use nodectl_model::app::App;
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
 use nodectl_model::syntax::target::Target;
 use nodectl_proto::{difference, v1};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Requests begin and cease to fail without a change of the state.
@@ -38,53 +36,31 @@ pub(in crate::public::workloads) struct Query {
 }
 
 impl Query {
-    /// Warns of data outside volumes, a published PHP project and an outdated stack. Only for a single app, since it
-    /// reads the image and asks nodes.
-    pub(in crate::public::workloads) async fn add_warnings(
-        &self,
-        host: &dyn Host,
-        view: &View,
-        reply: &mut v1::StatusReply,
-    ) {
-        /// The image may be on an unreachable node, and status has to answer in an outage.
-        const TIMEOUT: Duration = Duration::from_millis(500);
-        let app = self.only.as_ref().and_then(|only| target::app(&view.state, &self.tenant, &only.app).ok());
-        if let Some(release) = app.and_then(|app| target::release_of(&view.state, app))
-            && let Some(status) = reply.apps.first_mut()
-            && let Ok(Ok(image)) = tokio::time::timeout(TIMEOUT, host.image(&release.image)).await
-        {
-            status.warnings.extend(self.api.site_files_warning(&release.image, &image).await);
-            status.warnings.extend(super::exposure::warning(host, release, image.working_dir).await);
+    pub(in crate::public::workloads) async fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
+        let mut inspection = Inspection::default();
+        if let Some(only) = &self.only {
+            let app = target::app(&view.state, &self.tenant, &only.app)?;
+            // Fails if the process or slot does not exist.
+            target::instances(&view.state, &self.tenant, only)?;
+            inspection = Box::pin(Inspection::of(&self.api, &view.state, app)).await;
         }
-        if let Some((app, status)) = app.zip(reply.apps.first_mut()) {
-            if let Some(release) = target::release_of(&view.state, app) {
-                status.warnings.extend(passwords::warning(&release.spec));
-                status.warnings.extend(exposed_routes::describe(&view.state, &app.key, &release.spec));
-            }
-            status.warnings.extend(self.api.layer_warnings(&view.state, app).await);
-            let last = view.state.deployments_of(&app.key).last();
-            status
-                .warnings
-                .extend(last.and_then(|deployment| kills::warning(view, &app.key, deployment.started_at)));
-            status.warnings.extend(view.state.environment_warning(app));
-            status.warnings.extend(view.state.confinement_warning(app));
-            status.warnings.extend(view.state.rehearsal_warning(app));
-            status.warnings.extend(super::callers::warning(&view.state, app, self.api.store.now()));
-            status.warnings.extend(crate::public::workloads::rollout::redeploy::outdated_secrets_warning(
-                &view.state,
-                &app.key,
-            ));
-            status.warnings.extend(view.state.explain_stacks(app));
-            status.warnings.extend(nodectl_scheduler::split::warning(&view.state, &app.key));
-            let subject = nodectl_scheduler::explain::Subject::App(app.key.clone());
-            status.warnings.extend(crate::public::operations::show::explain(&view.state, &subject));
-        }
+        self.describe(view, &inspection)
     }
 
-    pub(in crate::public::workloads) fn answer(&self, view: &View) -> Result<v1::StatusReply, Fault> {
+    fn describe(&self, view: &View, inspection: &Inspection) -> Result<v1::StatusReply, Fault> {
         let state = &view.state;
+        let now = self.api.store.now();
         let ingress = self.api.ingress_report(state);
         let findings = Findings::new(&self.api, state);
+        let status_of = |app: &App, reader: Reader| {
+            let mut instances: Vec<_> = state.instances_of(&app.key).map(|instance| &**instance).collect();
+            if let Some(only) = &self.only {
+                instances.retain(|instance| target::matches(only, instance));
+            }
+            let case = Case { view, state, app, instances, ingress: &ingress, inspection, now };
+            show::app_status(&case, reader, findings.of(app))
+        };
+
         let mut reply = v1::StatusReply {
             index: state.index,
             is_trial: state.is_trial(),
@@ -94,9 +70,7 @@ impl Query {
         match &self.only {
             None => {
                 let own = target::visible_apps(state, &self.tenant);
-                reply.apps = show::listing(
-                    own.map(|app| show::app_status(state, app, &ingress, findings.of(app), |_| true)),
-                );
+                reply.apps = show::listing(own.map(|app| status_of(app, Reader::List)));
                 reply.nodes = if auth::is_administrator() {
                     state.nodes.values().map(|node| v1::Node::from(&**node)).collect()
                 } else {
@@ -105,10 +79,7 @@ impl Query {
             }
             Some(only) => {
                 let app = target::app(state, &self.tenant, &only.app)?;
-                // Fails if the process or slot does not exist.
-                target::instances(state, &self.tenant, only)?;
-                let wanted = |instance: &nodectl_model::instance::Instance| target::matches(only, instance);
-                let mut status = show::app_status(state, app, &ingress, findings.of(app), wanted);
+                let mut status = status_of(app, Reader::Status);
                 if let Some(process) = &only.process {
                     status.processes.retain(|p| p.process == process.as_str());
                     status.update_state();
@@ -130,7 +101,6 @@ impl Query {
 /// `status --follow`: sends a message whenever the status changes.
 pub(in crate::public::workloads) struct StatusWatch {
     pub query: Query,
-    pub host: Arc<dyn Host>,
     pub watch: Box<dyn Watch>,
     pub last: Option<v1::StatusReply>,
     pub changes_only: bool,
@@ -147,12 +117,11 @@ impl StatusWatch {
                 Ok(None) => return Some((Err(stopped()), None)),
                 Err(_) => this.query.api.store.view(),
             };
-            let mut reply = match this.query.answer(&view) {
+            let mut reply = match this.query.answer(&view).await {
                 Ok(reply) => reply,
                 // The app, process or slot is gone: report that and end the watch.
                 Err(fault) => return Some((Err(fault), None)),
             };
-            this.query.add_warnings(&*this.host, &view, &mut reply).await;
 
             let same = |last: &v1::StatusReply| last.apps == reply.apps && last.nodes == reply.nodes;
             if !this.last.as_ref().is_some_and(same) {

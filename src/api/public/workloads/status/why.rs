@@ -1,74 +1,129 @@
-//! `why`: the scheduler's own explanation of an app, a process, an instance or a node.
+//! `why`: every finding about an app, a process, an instance or a node. Start at [`Api::explain`].
 
-use super::findings::Findings;
-use crate::public::cluster::nodes;
+use super::checks::{self, Case, INSTANCE_FAILING, Inspection, OPERATION, Reader, UNPLACED};
+use super::findings::{FAILING_REQUESTS, Findings, REJECTED_REQUESTS};
+use crate::public::cluster::{conditions, nodes};
 use crate::public::workloads::target;
+use crate::public::{alerts, backups, failover, jobs, operations, tenants};
 use crate::{Api, Fault, View, auth};
 use nodectl_model::ClusterState;
-use nodectl_model::app::Deployment;
+use nodectl_model::app::alert::{DEPLOY_FAILED, TOO_FEW_REPLICAS};
+use nodectl_model::app::{App, Deployment, DeploymentStatus};
+use nodectl_model::finding::{Finding, Level};
 use nodectl_model::ids::{AppKey, InstanceId, ProcessKey, TenantName};
+use nodectl_model::instance::{Desired, Phase};
 use nodectl_model::reason::LOG_SEPARATOR;
 use nodectl_model::syntax::target::Target;
 use nodectl_model::time::Timestamp;
-use nodectl_scheduler::explain::{Finding, Subject, scheduling, why};
+use nodectl_proto::v1;
+use nodectl_scheduler::explain::{Finding as Fact, Standing, Subject, scheduling, why};
 
 impl Api {
-    pub(crate) fn explain(&self, view: &View, tenant: &TenantName, text: &str) -> Result<Vec<String>, Fault> {
-        let subject = subject(&view.state, tenant, text)?;
-        let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
-        let mut lines = self.explain_failures(&view.state, &subject);
-        lines.extend(explanation.findings.iter().map(ToString::to_string));
-        lines.extend(crate::public::failover::show::explain(&view.state, &subject));
-        lines.extend(crate::public::operations::show::explain(&view.state, &subject));
-        lines.extend(self.explain_ingress(&view.state, &subject));
-        lines.extend(crate::public::jobs::explain(&view.state, &subject, self.store.now()));
-        if let Subject::App(key) = &subject {
-            lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_network(app)));
-            lines.extend(self.explain_blocked_calls(&view.state, key));
-            lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_stacks(app)));
-            lines.extend(nodectl_scheduler::split::warning(&view.state, key));
-            lines.extend(view.state.app(key).and_then(|app| self.explain_recent_problems(app)));
-        }
-        lines.extend(self.explain_autoscaling(&view.state, &subject));
-        let may_see = |app: &AppKey| auth::sees_app(app);
-        lines.extend(scheduling(&view.state, &subject, self.store.now().max(view.state.now), &may_see));
-        lines.extend(crate::public::backups::explain(&view.state, &subject, self.store.now()));
-        lines.extend(explain_standbys(&view.state, &subject));
-        lines.extend(crate::public::tenants::quota::explain(&view.state, &subject));
-        lines.extend(crate::public::alerts::explain(&view.state, &subject, self.store.now()));
-
-        let mut conditions = view.state.conditions(self.store.now());
-        conditions.retain(|condition| {
-            crate::public::cluster::conditions::concerns(&view.state, condition, &subject)
-        });
-        for mut condition in conditions {
-            if matches!(subject, Subject::Node(_)) {
-                condition = crate::public::cluster::conditions::with_down_apps(
-                    &view.state,
-                    condition,
-                    self.store.now(),
-                );
+    /// First what fails, then the state of the subject, and last the risks that need action.
+    pub(crate) async fn explain(
+        &self,
+        view: &View,
+        tenant: &TenantName,
+        text: &str,
+    ) -> Result<v1::WhyReply, Fault> {
+        let state = &view.state;
+        let subject = subject(state, tenant, text)?;
+        let (app, process) = match &subject {
+            Subject::App(key) => (state.app(key), None),
+            Subject::Process(key) | Subject::Instance { process: key, .. } => {
+                (state.app(&key.app), Some(&key.process))
             }
-            lines.push(crate::public::cluster::conditions::describe(condition));
+            Subject::Node(_) => (None, None),
+        };
+
+        let mut findings = Vec::new();
+        let mut risks = Vec::new();
+        if let Some(app) = app {
+            let (evidence, inspection) = tokio::join!(
+                Box::pin(self.explain_evidence(state, app, process)),
+                Box::pin(Inspection::of(self, state, app))
+            );
+            findings.extend(evidence);
+            findings.extend(self.explain_failures(state, app));
+            for finding in self.run_checks(view, app, &inspection) {
+                if finding.level == Level::Problem {
+                    findings.push(finding);
+                } else {
+                    risks.push(finding);
+                }
+            }
         }
 
-        Ok(lines.iter().flat_map(|text| split_lines(text)).collect())
+        findings.extend(self.explain_state(state, &subject, text));
+        findings.extend(alerts::explain(state, &subject, self.store.now()));
+        findings.extend(conditions::explain(state, &subject, self.store.now()));
+        findings.extend(risks);
+        if let Some(app) = app {
+            let clients = Box::pin(self.explain_clients(state, app, process)).await;
+            findings
+                .extend(clients.into_iter().map(|text| Finding::note(&app.key, text).with_code("clients")));
+        }
+
+        Ok(v1::WhyReply {
+            lines: findings.iter().flat_map(|finding| split_lines(&finding.sentence())).collect(),
+            findings: findings.iter().map(v1::Finding::from).collect(),
+        })
     }
 
-    fn explain_failures(&self, state: &ClusterState, subject: &Subject) -> Vec<String> {
-        let key = match subject {
-            Subject::App(key) => key,
-            Subject::Process(process) => &process.app,
-            Subject::Instance { .. } | Subject::Node(_) => return Vec::new(),
+    fn run_checks(&self, view: &View, app: &App, inspection: &Inspection) -> Vec<Finding> {
+        let state = &view.state;
+        let ingress = self.ingress_report(state);
+        let now = self.store.now();
+        let case = Case { view, state, app, instances: Vec::new(), ingress: &ingress, inspection, now };
+        checks::run(&case, Reader::Why)
+    }
+
+    fn explain_failures(&self, state: &ClusterState, app: &App) -> Vec<Finding> {
+        let key = &app.key;
+        let mut findings = Findings::new(self, state).of_requests(app);
+        for finding in &mut findings {
+            match finding.code.as_str() {
+                FAILING_REQUESTS => finding.text = format!("{key} is failing: {}", finding.text),
+                REJECTED_REQUESTS => finding.text += &format!("; see `nodectl why {key} --since 1h`"),
+                _ => {}
+            }
+        }
+        findings
+    }
+
+    /// The account that the scheduler and the other controllers give of the subject, whose name is `name`.
+    fn explain_state(&self, state: &ClusterState, subject: &Subject, name: &str) -> Vec<Finding> {
+        let now = self.store.now();
+        let found = |level: Level, code: &str, texts: Vec<String>| -> Vec<Finding> {
+            texts.into_iter().map(|text| Finding::new(level, name, text).with_code(code)).collect()
         };
-        let Some(app) = state.app(key) else { return Vec::new() };
-        let findings = Findings::new(self, state);
-        let failures =
-            findings.failures(app).into_iter().map(|failure| format!("{key} is failing: {failure}"));
-        let rejections =
-            findings.rejections(app).map(|text| format!("{text}; see `nodectl why {key} --since 1h`"));
-        let maintenance = crate::public::controls::maintenance::describe(state, app);
-        maintenance.into_iter().chain(failures).chain(rejections).collect()
+
+        let facts = why(state, subject, now.max(state.now)).findings;
+        let mut findings: Vec<Finding> = facts.iter().map(|fact| of_scheduler(fact, name)).collect();
+        findings.extend(found(Level::Note, "database", failover::show::explain(state, subject)));
+        // For an app, these are among its checks.
+        if matches!(subject, Subject::Node(_)) {
+            findings.extend(found(Level::Warning, OPERATION, operations::show::explain(state, subject)));
+        }
+        findings.extend(jobs::explain(state, subject, now));
+        if let Subject::App(key) = subject
+            && let Some(app) = state.app(key)
+        {
+            findings.extend(found(Level::Note, "network", state.explain_network(app)));
+            findings.extend(found(Level::Warning, "blocked-call", self.explain_blocked_calls(state, key)));
+            findings.extend(found(
+                Level::Note,
+                "last-day",
+                Vec::from_iter(self.explain_recent_problems(app)),
+            ));
+        }
+        findings.extend(found(Level::Note, "autoscaling", self.explain_autoscaling(state, subject)));
+        let priorities = scheduling(state, subject, now.max(state.now), &auth::sees_app);
+        findings.extend(found(Level::Note, "scheduling", priorities));
+        findings.extend(found(Level::Warning, "volume-copies", backups::explain(state, subject, now)));
+        findings.extend(found(Level::Note, "standby", explain_standbys(state, subject)));
+        findings.extend(found(Level::Warning, "over-quota", tenants::quota::explain(state, subject)));
+        findings
     }
 
     /// The calls of the last hour that the network policy has denied, and still would.
@@ -78,18 +133,33 @@ impl Api {
         let callees = calls.into_iter().filter(|call| !call.is_rehearsal).filter_map(|call| call.callee);
         callees.filter_map(|callee| state.explain_blocked_call(app, &callee)).collect()
     }
+}
 
-    /// The app's missing certificates and closed ports.
-    fn explain_ingress(&self, state: &ClusterState, subject: &Subject) -> Vec<String> {
-        let key = match subject {
-            Subject::App(key) => key,
-            Subject::Process(process) => &process.app,
-            Subject::Instance { .. } | Subject::Node(_) => return Vec::new(),
-        };
-        let release =
-            state.app(key).filter(|app| !app.removing).and_then(|app| target::release_of(state, app));
-        release.map(|release| self.ingress_report(state).problems(key, &release.spec)).unwrap_or_default()
-    }
+/// Gives a fact the code that `status` and alerts have for the same problem.
+fn of_scheduler(fact: &Fact, subject: &str) -> Finding {
+    let (level, code) = match fact {
+        Fact::LastDeployment { status: DeploymentStatus::Failed | DeploymentStatus::Reverted, .. }
+        | Fact::Held { .. } => (Level::Problem, DEPLOY_FAILED),
+        Fact::Counts { ready, wanted, .. } if ready < wanted => (Level::Warning, TOO_FEW_REPLICAS),
+        Fact::Unplaced(_) => (Level::Problem, UNPLACED),
+        Fact::Instance(standing) if is_failing(standing) => (Level::Problem, INSTANCE_FAILING),
+        Fact::Deploying { .. } | Fact::LastDeployment { .. } => (Level::Note, "deployment"),
+        Fact::Counts { .. } | Fact::NothingWanted { .. } | Fact::Unknown(_) => (Level::Note, "instances"),
+        Fact::Instance(_) => (Level::Note, "instance"),
+        Fact::Later { .. } | Fact::Choice(_) | Fact::History(_) => (Level::Note, "scheduling"),
+        Fact::Node(_) => (Level::Note, "node"),
+    };
+    let subject = if let Fact::Instance(standing) = fact { standing.name.as_str() } else { subject };
+    Finding::new(level, subject, fact.to_string()).with_code(code)
+}
+
+fn is_failing(instance: &Standing) -> bool {
+    let is_unwell = match instance.phase {
+        Phase::Backoff | Phase::Stopped => instance.failures > 0,
+        Phase::Running => !instance.message.is_empty(),
+        _ => false,
+    };
+    instance.desired == Desired::Run && (instance.node_is_down || is_unwell)
 }
 
 /// The lines of a finding. Those of an app's log get a prefix, so that clients can tell them from the next finding.
@@ -152,7 +222,7 @@ fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subj
 pub(crate) fn waiting_for(state: &ClusterState, deployment: &Deployment) -> String {
     let explanation = why(state, &Subject::App(deployment.app.clone()), state.now);
     let waits = explanation.findings.into_iter().find_map(|finding| match finding {
-        Finding::Deploying { release, waits_for, refusal, .. } if release == deployment.release => {
+        Fact::Deploying { release, waits_for, refusal, .. } if release == deployment.release => {
             Some(match refusal {
                 Some(_) if awaits_victims(state, &deployment.app) => {
                     format!(
