@@ -76,6 +76,10 @@ async fn shop() -> World {
 /// Reverts the newest deployment, as the leader does in a rollout or a watch.
 fn revert(world: &World) {
     let deployment = world.store.state().deployments_of(&key("shop")).last().unwrap().id;
+    revert_deployment(world, deployment);
+}
+
+fn revert_deployment(world: &World, deployment: nodectl_model::ids::DeploymentId) {
     let status = DeploymentStatus::Reverted;
     let kind = ChangeKind::EndDeployment { app: key("shop"), deployment, status, message: "boom".into() };
     world.propose(Action::Apply { term: 1, changes: vec![Change { expects: Vec::new(), kind }] });
@@ -283,6 +287,67 @@ async fn restored_release_is_not_watched() {
 
     revert(&world);
     assert_eq!((versions(&world).0, is_watched(&world)), (2, false));
+}
+
+async fn add_host(world: &World, host: &str) {
+    let request = v1::DomainRequest { app: "shop".into(), hosts: vec![host.into()], ..Default::default() };
+    EditsClient::new(world.channel.clone()).add_domain(request).await.unwrap();
+}
+
+fn hosts(world: &World) -> Vec<String> {
+    serving(world).routes.iter().filter_map(|route| route.host.clone()).collect()
+}
+
+#[tokio::test]
+async fn watch_outlasts_a_change_of_routes_and_its_revert_keeps_that() {
+    let world = shop().await;
+    let watched = world.store.state().watched_deployment(&key("shop")).unwrap().clone();
+    add_host(&world, "new.localhost").await;
+
+    let state = world.store.state();
+    assert_eq!(state.watched_deployment(&key("shop")), Some(&watched));
+    assert_eq!((state.running_release(&watched).0, state.watch_interrupted_by(&watched)), (3, None));
+
+    revert_deployment(&world, watched.id);
+    assert_eq!((versions(&world).0, is_watched(&world)), (1, false));
+    assert_eq!(hosts(&world), ["new.localhost"]);
+    let targets = world.store.state().rollback_targets(&key("shop"));
+    assert!(targets.iter().all(|release| release.0 == 1), "the failed code is a target: {targets:?}");
+
+    world.deployed(&manifest(5, "")).await;
+    assert_eq!(hosts(&world), ["new.localhost"]);
+}
+
+#[tokio::test]
+async fn changes_of_routes_evict_no_release_and_are_limited_themselves() {
+    let world = shop().await;
+    for number in 0..55 {
+        world.deploy(&manifest(2, &format!("[[route]]\nhost = 'h{number}.test'"))).await.unwrap();
+    }
+
+    let state = world.store.state();
+    let numbers: Vec<u64> = state.releases_of(&key("shop")).map(|release| release.number.0).collect();
+    assert_eq!(numbers[..3], [1, 2, 7]);
+    assert_eq!(state.code_served_before(&key("shop")).map(|release| release.0), Some(1));
+
+    roll_back(&world, back(None)).await;
+    assert_eq!((versions(&world).0, hosts(&world)), (2, vec!["h53.test".to_owned()]));
+    assert!(is_watched(&world));
+}
+
+#[tokio::test]
+async fn release_with_other_routes_has_the_restore_point_of_its_code() {
+    let world = shop().await;
+    world.deploy(&manifest(3, MIGRATION)).await.unwrap();
+    finish_migration(&world);
+    world.settle();
+    roll_back(&world, back(None)).await;
+    add_host(&world, "new.localhost").await;
+
+    let state = world.store.state();
+    let serving = state.app(&key("shop")).unwrap().serving.unwrap();
+    let point = state.point_after(&key("shop"), serving).unwrap();
+    assert_eq!((serving.0, point.occasion.to_string().as_str()), (4, "the release command of v3"));
 }
 
 #[tokio::test]

@@ -97,8 +97,9 @@ pub(super) async fn find_failure(
     state: &ClusterState,
     deployment: &Deployment,
 ) -> Option<Failure> {
+    let release = state.running_release(deployment);
     for (process, baseline) in &deployment.baselines {
-        let target = Target { state, app: &deployment.app, release: deployment.release, process };
+        let target = Target { state, app: &deployment.app, release, process };
         let mut pages = Vec::new();
         let mut first_reply = None;
         for page in baseline.each_path() {

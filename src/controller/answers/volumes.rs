@@ -24,6 +24,7 @@ pub(super) fn used_by<'a>(
         process.is_some_and(|process| process.mounts_volume(app, instance.slot, key))
     };
     let command_began = command_began(state, deployment);
+    let releases = [deployment.release, state.running_release(deployment)];
 
     let mut used = Vec::new();
     for volume in state.volumes.values().filter(|volume| volume.key.app.tenant == app.tenant) {
@@ -33,8 +34,8 @@ pub(super) fn used_by<'a>(
         }
 
         let users = || state.instances_of(app).filter(|it| mounts(it, key));
-        let has_old_user = users().any(|it| it.release != deployment.release && it.desired == Desired::Run);
-        let new_users = users().filter(|it| it.release == deployment.release);
+        let has_old_user = users().any(|it| !releases.contains(&it.release) && it.desired == Desired::Run);
+        let new_users = users().filter(|it| releases.contains(&it.release));
         let since = new_users.map(|it| it.created_at).chain(command_began).min();
         used.extend(since.filter(|_| !has_old_user).map(|since| (&**volume, since)));
     }

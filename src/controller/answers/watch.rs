@@ -95,7 +95,8 @@ pub(super) fn decide_after_trial(
 
 /// Whether an instance crashes soon after each start. The watch would not outlast another round of a slow loop.
 pub(super) fn crashes_quickly(state: &ClusterState, deployment: &Deployment) -> bool {
-    state.instances_of(&deployment.app).any(|it| it.release == deployment.release && it.observed.failures > 1)
+    let release = state.running_release(deployment);
+    state.instances_of(&deployment.app).any(|it| it.release == release && it.observed.failures > 1)
 }
 
 /// Whether an attempt that had not started in `before` has ended.
@@ -104,11 +105,10 @@ pub(super) fn has_crashed_since(
     state: &ClusterState,
     deployment: &Deployment,
 ) -> bool {
+    let release = state.running_release(deployment);
     state.instances_of(&deployment.app).any(|it| {
         let earlier_attempt = before.instance(it.id).map_or(0, |earlier| earlier.observed.attempt);
-        it.release == deployment.release
-            && it.observed.phase == Phase::Backoff
-            && it.observed.attempt > earlier_attempt
+        it.release == release && it.observed.phase == Phase::Backoff && it.observed.attempt > earlier_attempt
     })
 }
 

@@ -78,7 +78,8 @@ fn watched<'a>(
     release: ReleaseNumber,
     now: Timestamp,
 ) -> Option<&'a Deployment> {
-    state.watched_deployment(app).map(|it| &**it).filter(|it| it.release == release && it.is_watched(now))
+    let deployment: &Deployment = state.watched_deployment(app)?;
+    (deployment.is_watched(now) && state.running_release(deployment) == release).then_some(deployment)
 }
 
 /// The latest requests of `new` of which half failed, unless a tenth of the `previous` ones failed too.

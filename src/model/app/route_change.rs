@@ -1,13 +1,16 @@
 //! Recognizes a change of routes alone, which needs no rollout. `apply/route_change.rs` carries it out.
+//!
+//! Its release stands for the one that was rolled out, in the watch, in restore points and in the history's limits.
 
 use super::rollback::has_same_settings;
-use super::{App, AppSpec, Release, RouteSpec};
+use super::{App, AppSpec, Deployment, DeploymentStatus, Release, RouteSpec};
 use crate::ClusterState;
-use crate::cluster::features::LEVEL_8;
-use crate::ids::{Digest, ProcessName, ReleaseNumber};
+use crate::cluster::features::{LEVEL_8, LEVEL_9};
+use crate::ids::{AppKey, Digest, ProcessName, ReleaseNumber};
+use crate::reason::Reason;
 use crate::routes::options::RouteOptions;
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl AppSpec {
@@ -71,6 +74,58 @@ impl ClusterState {
     /// Whether the instances of `release` can serve as those of a release with this image and spec.
     pub fn is_route_change(&self, release: &Release, image: &Digest, spec: &AppSpec) -> bool {
         self.feature_level >= LEVEL_8 && release.image == *image && release.spec.differs_only_in_routes(spec)
+    }
+
+    /// Whether the deployment only handed the running instances to a release with other routes. Below level 9, that
+    /// counts as a rollout.
+    pub fn is_route_deployment(&self, deployment: &Deployment) -> bool {
+        self.feature_level >= LEVEL_9
+            && deployment.status == DeploymentStatus::Done
+            && deployment.message.has(Reason::OnlyRoutes)
+    }
+
+    /// The app's last successful deployment that changed more than routes.
+    pub fn last_rollout<'a>(&'a self, key: &'a AppKey) -> Option<&'a Arc<Deployment>> {
+        let done = self.deployments_of(key).filter(|it| it.status == DeploymentStatus::Done);
+        done.filter(|it| !self.is_route_deployment(it)).last()
+    }
+
+    /// The releases that came from a change of routes, each with the release whose rollout started its instances.
+    pub fn route_origins(&self, key: &AppKey) -> BTreeMap<ReleaseNumber, ReleaseNumber> {
+        let mut origins = BTreeMap::new();
+        let mut rolled_out = None;
+        for deployment in self.deployments_of(key).filter(|it| it.status == DeploymentStatus::Done) {
+            let number = deployment.release;
+            if !self.is_route_deployment(deployment) {
+                rolled_out = Some(number);
+                origins.remove(&number);
+            } else if let Some(origin) = rolled_out
+                && origin != number
+                && self.have_same_image(key, origin, number)
+            {
+                origins.insert(number, origin);
+            }
+        }
+        origins
+    }
+
+    /// As [`Self::served_before`], but without the releases from which the serving one differs only in routes.
+    pub fn code_served_before(&self, key: &AppKey) -> Option<ReleaseNumber> {
+        let app = self.app(key)?;
+        if app.target != app.serving {
+            return self.served_before(key);
+        }
+
+        let origins = self.route_origins(key);
+        let origin = |number: ReleaseNumber| origins.get(&number).copied().unwrap_or(number);
+        let present = app.serving.map(origin);
+        self.rollback_targets(key).into_iter().find(|number| Some(origin(*number)) != present)
+    }
+
+    /// `rollout traffic` changes the serving release without a deployment, so the history alone can mislead.
+    pub(crate) fn have_same_image(&self, key: &AppKey, one: ReleaseNumber, other: ReleaseNumber) -> bool {
+        let releases = self.release(key, one).zip(self.release(key, other));
+        releases.is_some_and(|(one, other)| one.image == other.image)
     }
 
     /// The releases that have traffic or are about to. There are several during a deployment, with a traffic split,

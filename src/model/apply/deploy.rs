@@ -1,11 +1,11 @@
-//! Applies commands that create, roll back, end and prune releases and deployments.
+//! Applies commands that create, roll back and end releases and deployments.
 
 use super::Effects;
 use super::traffic::spelled;
 use crate::app::canary::{Split, Weights};
 use crate::app::edit::Basis;
 use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release, Stage, Strategy};
-use crate::cluster::features::LEVEL_8;
+use crate::cluster::features::{LEVEL_8, LEVEL_9};
 use crate::command::{Action, Rejection, Reply};
 use crate::event::{EventKind, Fact};
 use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
@@ -17,11 +17,6 @@ use crate::time::Timestamp;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The last releases of an app that are kept.
-const RELEASES_KEPT: usize = 50;
-/// Finished deployments of an app that are kept: they explain the releases.
-const DEPLOYMENTS_KEPT: usize = 50;
 
 /// The settings in which the deployments of a deploy and of a rollback differ.
 #[derive(Default)]
@@ -400,7 +395,11 @@ impl ClusterState {
         app.stopped = false;
         app.modified = fx.index;
         self.apps.insert(key.clone(), Arc::new(app));
-        self.forget_old(&key);
+        // A change of routes is exempt from the history's limits only once it is done.
+        let forgets_last = keeps_instances && self.feature_level >= LEVEL_9;
+        if !forgets_last {
+            self.forget_old(&key);
+        }
         fx.touch(&key);
         fx.event(EventKind::Deployed, Some(&key), key.to_string(), message)
             .stating(Fact::DeployBegan { release: number.0 });
@@ -408,11 +407,14 @@ impl ClusterState {
         if keeps_instances {
             self.adopt_instances(fx, &key, id);
         }
+        if forgets_last {
+            self.forget_old(&key);
+        }
         id
     }
 
     /// The app's traffic split before the running deployment, if any, began.
-    fn shared_before(&self, app: &App) -> Weights {
+    pub(super) fn shared_before(&self, app: &App) -> Weights {
         let running = app.deployment.and_then(|id| self.deployments.get(&(app.key.clone(), id)));
         match running {
             Some(deployment) => deployment.shared.clone(),
@@ -515,44 +517,6 @@ impl ClusterState {
         let has_failed = matches!(status, DeploymentStatus::Failed | DeploymentStatus::Reverted);
         fx.event(EventKind::DeploymentEnded, Some(key), key.to_string(), text)
             .stating(Fact::DeployEnded { has_failed });
-    }
-
-    /// Keeps the newest releases and deployments, and every release that is in use.
-    fn forget_old(&mut self, key: &AppKey) {
-        let Some(app) = self.apps.get(key).cloned() else { return };
-        let in_use: Vec<ReleaseNumber> = self.instances_of(key).map(|i| i.release).collect();
-
-        let numbers: Vec<ReleaseNumber> = self.releases_of(key).map(|r| r.number).collect();
-        let surplus = numbers.len().saturating_sub(RELEASES_KEPT);
-        let mut secrets = BTreeSet::new();
-        let rotated = self.surplus_value_releases(key);
-        for number in numbers.into_iter().take(surplus).chain(rotated.iter().copied()) {
-            let shares = |weights: &Weights| weights.contains_key(&number);
-            let has_share = app.split.as_ref().is_some_and(|split| shares(&split.wanted))
-                || app.deployment.is_some() && shares(&self.shared_before(&app));
-            if !has_share
-                && app.target != Some(number)
-                && app.serving != Some(number)
-                && !in_use.contains(&number)
-                && let Some(release) = self.releases.remove(&(key.clone(), number))
-            {
-                secrets.extend(release.spec.all_secrets().into_iter().map(|secret| secret.name.clone()));
-            }
-        }
-        self.drop_versions(&key.tenant, secrets);
-
-        let of_rotated = self.deployments_of(key).filter(|it| rotated.contains(&it.release));
-        let forgotten = of_rotated.filter(|it| self.release(key, it.release).is_none()).map(|it| it.id);
-        for id in forgotten.collect::<Vec<_>>() {
-            self.deployments.remove(&(key.clone(), id));
-        }
-
-        let over: Vec<DeploymentId> =
-            self.deployments_of(key).filter(|d| d.status.is_over()).map(|d| d.id).collect();
-        let surplus = over.len().saturating_sub(DEPLOYMENTS_KEPT);
-        for id in over.into_iter().take(surplus) {
-            self.deployments.remove(&(key.clone(), id));
-        }
     }
 
     pub(crate) fn cancel_deployment(

@@ -89,16 +89,19 @@ impl ClusterState {
         for app in self.apps.values() {
             let mut in_use: BTreeSet<_> =
                 self.instances_of(&app.key).map(|instance| instance.release).collect();
-            in_use.extend([app.target, app.serving, self.served_before(&app.key)].into_iter().flatten());
+            in_use.extend([app.target, app.serving, self.code_served_before(&app.key)].into_iter().flatten());
             in_use.extend(
                 app.split.iter().flat_map(|split| split.wanted.keys().chain(split.live.keys())).copied(),
             );
 
+            let origins = self.route_origins(&app.key);
             let releases: Vec<_> = self.releases_of(&app.key).collect();
-            for (age, release) in releases.into_iter().rev().enumerate() {
+            let mut age = 0;
+            for release in releases.into_iter().rev() {
                 if age < RELEASES_AT_HAND || in_use.contains(&release.number) {
                     kept.extend(release.all_images().cloned());
                 }
+                age += usize::from(!origins.contains_key(&release.number));
             }
         }
 

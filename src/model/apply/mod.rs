@@ -11,6 +11,7 @@ pub(super) mod changes;
 pub(super) mod configs;
 pub(super) mod deploy;
 mod edited_rollback;
+mod history;
 pub(super) mod holders;
 mod image_eviction;
 mod port;

@@ -6,7 +6,7 @@
 
 use super::Effects;
 use crate::app::edit::Basis;
-use crate::app::{App, AppSpec, DeploymentStatus, Release};
+use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release};
 use crate::command::{Action, Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
@@ -46,6 +46,23 @@ impl ClusterState {
         }
         let message = Message::new(Reason::OnlyRoutes, "only the routes changed, so nothing was restarted");
         self.end_deployment(fx, key, id, DeploymentStatus::Done, message);
+    }
+
+    /// The changes of routes since a rollout have its code, so no rollback may return to them after its revert.
+    pub(super) fn revert_route_deployments(&mut self, reverted: &Deployment) {
+        let later = self.deployments_of(&reverted.app).filter(|it| it.id > reverted.id);
+        let later: Vec<_> = later.filter(|it| self.is_route_deployment(it)).cloned().collect();
+        for old in later {
+            let deployment = Deployment {
+                status: DeploymentStatus::Reverted,
+                previous: reverted.previous,
+                message: reverted.message.clone(),
+                is_reverted_by_watch: true,
+                modified: reverted.modified,
+                ..Deployment::clone(&old)
+            };
+            self.deployments.insert((old.app.clone(), old.id), Arc::new(deployment));
+        }
     }
 
     /// Replaces the routes of the release that the deploy command is based on.

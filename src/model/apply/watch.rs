@@ -3,8 +3,8 @@
 //! the watch's duration and the revert.
 //!
 //! As with a failed rollout, the revert starts no deployment. So no release command runs, and the
-//! previous release is not watched in turn. It keeps the secrets and restrictions of the failed release, which
-//! takes a new release if they differ from the previous one's.
+//! previous release is not watched in turn. It keeps the secrets and restrictions of the failed release, and later
+//! changes of routes, which takes a new release if they differ from the previous one's.
 
 use super::Effects;
 use crate::app::config::ConfigKey;
@@ -61,7 +61,7 @@ impl ClusterState {
             })
     }
 
-    /// The deployment of the serving release, if it has a watch, which may have ended. `None` while
+    /// The rollout of the serving instances, if it has a watch, which may have ended. `None` while
     /// something else decides which release runs: another deployment, a held release or a traffic split.
     pub fn watched_deployment(&self, key: &AppKey) -> Option<&Arc<Deployment>> {
         let app = self.app(key)?;
@@ -70,8 +70,19 @@ impl ClusterState {
         }
 
         // A later deployment that was reverted or cancelled does not end the watch.
-        let done = self.deployments_of(&app.key).filter(|done| done.status == DeploymentStatus::Done).last();
-        done.filter(|done| Some(done.release) == app.serving && !done.watch.is_zero())
+        let last = self.deployments_of(key).filter(|done| done.status == DeploymentStatus::Done).last()?;
+        let rollout = self.last_rollout(&app.key)?;
+        let has_instances = last.id == rollout.id || self.have_same_image(key, rollout.release, last.release);
+        (Some(last.release) == app.serving && has_instances && !rollout.watch.is_zero()).then_some(rollout)
+    }
+
+    /// The release that has the deployment's instances now. A change of routes during its watch hands them on.
+    pub fn running_release(&self, deployment: &Deployment) -> ReleaseNumber {
+        let is_watched = self.watched_deployment(&deployment.app).is_some_and(|it| it.id == deployment.id);
+        match self.app(&deployment.app).and_then(|app| app.serving) {
+            Some(serving) if is_watched => serving,
+            _ => deployment.release,
+        }
     }
 
     /// The first later deployment that keeps the watch of `deployment` from running to its end. One that failed in
@@ -81,7 +92,7 @@ impl ClusterState {
         let interrupts = |later: &&Arc<Deployment>| {
             let has_failed_in_time =
                 later.status != DeploymentStatus::Done && later.finished_at.is_some_and(|at| at < end);
-            let keeps_release = later.release == deployment.release;
+            let keeps_release = later.release == deployment.release || self.is_route_deployment(later);
             later.id > deployment.id && later.started_at < end && !has_failed_in_time && !keeps_release
         };
         self.deployments_of(&deployment.app).find(interrupts).map(|later| later.release)
@@ -91,7 +102,8 @@ impl ClusterState {
     pub(crate) fn extend_watch(&mut self, fx: &mut Effects<'_>, key: &AppKey, release: ReleaseNumber) {
         let at = fx.command.at;
         let watched = self.watched_deployment(key);
-        let Some(old) = watched.filter(|old| old.release == release && old.is_watched(at)) else {
+        let Some(old) = watched.filter(|old| self.running_release(old) == release && old.is_watched(at))
+        else {
             return;
         };
         let Some((release, finished_at)) = self.release(&old.app, old.release).zip(old.finished_at) else {
@@ -119,6 +131,12 @@ impl ClusterState {
     /// The release that a revert of `deployment` would run.
     pub fn revert_target(&self, deployment: &Deployment) -> Option<Target> {
         let previous = self.release(&deployment.app, deployment.previous?)?;
+        let running = self.running_release(deployment);
+        if running != deployment.release {
+            let failed = self.release(&deployment.app, deployment.release)?;
+            let serving = self.release(&deployment.app, running)?;
+            return Some(rollback::revert_after_route_change(self, previous, failed, serving));
+        }
         Some(match self.feature_level >= LEVEL_8 {
             true => rollback::target(self, previous, Purpose::Revert),
             false => Target { release: previous.clone(), kept: Default::default() },
@@ -153,6 +171,7 @@ impl ClusterState {
         let text = format!("deployment of v{} reverted: {}", deployment.release, deployment.message);
         fx.event(EventKind::DeploymentEnded, Some(key), key.to_string(), text)
             .stating(Fact::DeployEnded { has_failed: true });
+        self.revert_route_deployments(&deployment);
         self.deployments.insert((key.clone(), deployment.id), Arc::new(deployment));
         self.put_app(fx, app);
     }

@@ -200,7 +200,10 @@ impl ClusterState {
 
     /// The point with the data that `release` left; `None` if the data is still that.
     pub fn point_after(&self, app: &AppKey, release: ReleaseNumber) -> Option<RestorePoint> {
-        let has_served = |it: &Deployment| it.release == release && it.status == DeploymentStatus::Done;
+        let origin = self.route_origins(app).get(&release).copied();
+        let has_served = |it: &Deployment| {
+            (it.release == release || Some(it.release) == origin) && it.status == DeploymentStatus::Done
+        };
         let history: Vec<(u64, bool)> =
             self.deployments_of(app).map(|it| (it.id.0, has_served(it))).collect();
         let mut points = self.restore_points(app);

@@ -176,7 +176,7 @@ pub(super) async fn prune_secrets(api: &Api, state: &ClusterState, project: &App
     let mut kept = BTreeSet::from([record::files_record_id(project)?.name]);
     for current in record::members(state, project).values() {
         let previous =
-            state.served_before(&current.app).and_then(|number| state.release(&current.app, number));
+            state.code_served_before(&current.app).and_then(|number| state.release(&current.app, number));
         for release in previous.into_iter().chain([current]) {
             kept.extend(release.spec.all_secrets().into_iter().map(|secret| secret.name.clone()));
         }

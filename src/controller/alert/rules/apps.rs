@@ -252,8 +252,7 @@ fn failed_deployment(inputs: &Inputs<'_>, app: &App) -> Option<Alert> {
 
 /// Fires for a serving release that failed, but that a revert might not have fixed.
 fn kept_release(inputs: &Inputs<'_>, app: &App) -> Option<Alert> {
-    let deployments = inputs.state.deployments_of(&app.key);
-    let last = deployments.filter(|deployment| deployment.status == DeploymentStatus::Done).last()?;
+    let last = inputs.state.last_rollout(&app.key)?;
     let is_recent = inputs.now.since(last.finished_at?) < last.watch.saturating_add(KEPT_RELEASE_PERIOD);
     if !is_recent || !last.warning.has(Reason::Kept) {
         return None;

@@ -9,7 +9,7 @@ mod secrets;
 mod tests;
 mod volumes;
 
-use super::edit::Metadata;
+use super::edit::{Edit, Metadata};
 use super::{App, AppSpec, Release};
 use crate::ClusterState;
 use crate::database::rollback::config_of_manifest;
@@ -46,6 +46,8 @@ pub struct Kept {
     /// Routes as `HOST/PATH`, and keys of the manifest.
     pub restrictions: BTreeSet<String>,
     pub volumes: BTreeSet<String>,
+    /// Only in a revert: the hosts whose routes were changed during the watch.
+    pub routes: BTreeSet<String>,
 }
 
 impl Kept {
@@ -64,8 +66,12 @@ impl Kept {
 
     /// Each kind of setting that is kept, with its names.
     pub fn by_kind(&self) -> impl Iterator<Item = (&'static str, &BTreeSet<String>)> {
-        let all =
-            [("secrets", &self.secrets), ("restrictions", &self.restrictions), ("volumes", &self.volumes)];
+        let all = [
+            ("secrets", &self.secrets),
+            ("restrictions", &self.restrictions),
+            ("volumes", &self.volumes),
+            ("routes", &self.routes),
+        ];
         all.into_iter().filter(|(_, names)| !names.is_empty())
     }
 }
@@ -90,8 +96,48 @@ pub(crate) fn target_from(
     present: &AppSpec,
     purpose: Purpose,
 ) -> Target {
+    target_keeping(state, old, present, purpose, Kept::default(), state.edits_of(old))
+}
+
+/// [`target`] for the revert of `failed`, from which `serving` differs only in its routes. That change stays.
+pub(crate) fn revert_after_route_change(
+    state: &ClusterState,
+    old: &Release,
+    failed: &Release,
+    serving: &Release,
+) -> Target {
+    let routes = old.spec.routes_with_change(&failed.spec.routes, &serving.spec.routes);
+    let added = routes.iter().filter(|route| !old.spec.routes.contains(route));
+    let removed = old.spec.routes.iter().filter(|route| !routes.contains(route));
+    let hosts = added.chain(removed).map(|route| route.host.as_deref().unwrap_or("*").to_owned());
+    let kept = Kept { routes: hosts.collect(), ..Kept::default() };
+
+    // Without its edits, the change would end with the next deploy.
+    let before = state.edits_of(failed);
+    let after = state.edits_of(serving);
+    let is_of_route = |edit: &&Edit| edit.path.first().is_some_and(|key| key == "route");
+    let new: Vec<&Edit> = after.iter().filter(is_of_route).filter(|edit| !before.contains(edit)).collect();
+    let ended = before.iter().filter(is_of_route).filter(|edit| !after.contains(edit));
+    let changed: Vec<&Edit> = ended.chain(new.iter().copied()).collect();
+    let mut edits = state.edits_of(old);
+    edits.retain(|edit| changed.iter().all(|other| other.path != edit.path));
+    edits.extend(new.into_iter().cloned());
+
+    let spec = Arc::new(AppSpec { routes, ..AppSpec::clone(&old.spec) });
+    let rerouted = Arc::new(Release { spec, ..old.clone() });
+    target_keeping(state, &rerouted, &serving.spec, Purpose::Revert, kept, edits)
+}
+
+/// `kept` names the settings in which `old` differs from the stored release already.
+fn target_keeping(
+    state: &ClusterState,
+    old: &Arc<Release>,
+    present: &AppSpec,
+    purpose: Purpose,
+    mut kept: Kept,
+    edits: Vec<Edit>,
+) -> Target {
     let mut spec = AppSpec::clone(&old.spec);
-    let mut kept = Kept::default();
     let mut metadata = state.metadata_for_copy(old);
 
     if purpose != Purpose::RollbackWithSecrets {
@@ -107,7 +153,7 @@ pub(crate) fn target_from(
         return Target { release: old.clone(), kept };
     }
 
-    spec.metadata = Arc::new(Metadata { edits: state.edits_of(old), ..metadata });
+    spec.metadata = Arc::new(Metadata { edits, ..metadata });
     let origin = format!("{} {}", old.hash, state.index);
     let hash = format!("{}{}", blake3::hash(origin.as_bytes()).to_hex(), spec.hash_suffix());
     let release = Release { hash, spec: Arc::new(spec), ..Release::clone(old) };

@@ -25,7 +25,7 @@ pub(super) fn choose(
 
     // After a failed migration or a plain rollback, the right code serves already.
     let serving = app.serving.filter(|serving| state.point_after(key, *serving).is_some());
-    let release = named.or(serving).or_else(|| state.served_before(key)).ok_or_else(|| {
+    let release = named.or(serving).or_else(|| state.code_served_before(key)).ok_or_else(|| {
         Fault::Conflict(format!("app {key} has no previous release: see `nodectl releases {key}`"))
     })?;
     let point = state.point_after(key, release).ok_or_else(|| no_point_after(state, key, release))?;
