@@ -5,6 +5,7 @@ use data_encoding::HEXLOWER;
 use nodectl_base::tree::{self, is_copied_attribute};
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 pub(crate) use nodectl_base::tree::{Attributes, DEPTH_MAX, Entry, Found, Stamp, open_at};
@@ -13,7 +14,14 @@ pub(crate) use nodectl_base::tree::{Attributes, DEPTH_MAX, Entry, Found, Stamp, 
 const ESCAPED_NAME: &str = "user.nodectl-hex.";
 
 pub(crate) fn walk(root: &Arc<File>) -> impl Iterator<Item = Result<Found>> + Send + use<> {
-    tree::Walk::new(root).map(|found| found.map_err(Error::from))
+    walk_without(root, Vec::new())
+}
+
+pub(crate) fn walk_without(
+    root: &Arc<File>,
+    excluded: Vec<PathBuf>,
+) -> impl Iterator<Item = Result<Found>> + Send + use<> {
+    tree::Walk::new(root).excluding(excluded).map(|found| found.map_err(Error::from))
 }
 
 impl From<tree::Error> for Error {

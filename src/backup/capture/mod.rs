@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::key::hash;
 use crate::repository::{Repository, Session};
 use crate::snapshot::{self, Consistency, Snapshot};
-use crate::walk::{Attributes, Found, fingerprint, walk};
+use crate::walk::{Attributes, Found, fingerprint, walk_without};
 use nodectl_base::tree::settle::{self, Cutoff};
 use rustic_core::FileType;
 use rustic_core::jiff::{Timestamp, tz::TimeZone};
@@ -39,6 +39,8 @@ const EARLY_ROUNDS_MAX: usize = 3;
 pub struct Source {
     pub repository: Repository,
     pub directory: PathBuf,
+    /// Paths below `directory` that the backup leaves out. A directory among them stays, empty.
+    pub excluded: Vec<PathBuf>,
     /// A file with the output of the volume's dump command.
     pub dump: Option<PathBuf>,
     pub labels: BTreeMap<String, String>,
@@ -292,9 +294,15 @@ struct Draft {
     /// Of all entries' fingerprints.
     digest: blake3::Hasher,
     has_unsettled: bool,
+    /// The paths that it leaves out, as every later listing must.
+    excluded: Vec<PathBuf>,
 }
 
 impl Draft {
+    fn walk(&self, root: &Arc<File>) -> impl Iterator<Item = Result<Found>> + Send + use<> {
+        walk_without(root, self.excluded.clone())
+    }
+
     /// Returns the item to upload, unless it is a file that is changing.
     fn add(&mut self, mut found: Found, cutoff: Cutoff) -> Result<Option<Item>> {
         let is_file = found.entry.stamp.is_file();
@@ -322,7 +330,7 @@ impl Draft {
         }
 
         let mut digest = blake3::Hasher::new();
-        for found in walk(root) {
+        for found in self.walk(root) {
             digest.update(&fingerprint(&found?.entry));
         }
         Ok(digest.finalize() == self.digest.finalize())
@@ -346,10 +354,13 @@ impl<'a> Volume<'a> {
         let (session, store_damage) = source.repository.prepare_backup()?;
         let parent = find_parent(&session)?;
 
-        let (cutoff, draft) = (flush(&root)?, Arc::new(Mutex::new(Draft::default())));
+        let cutoff = flush(&root)?;
+        let draft = Draft { excluded: source.excluded.clone(), ..Draft::default() };
+        let listing = draft.walk(&root);
+        let draft = Arc::new(Mutex::new(draft));
         let shared = draft.clone();
         let add = move |found| shared.lock().expect("no panic while it is held").add(found, cutoff);
-        let items = walk(&root).filter_map(move |found| found.and_then(&add).transpose());
+        let items = listing.filter_map(move |found| found.and_then(&add).transpose());
         let snapshot = archive::upload(&session, Box::new(items), source.dump.as_deref(), parent)?;
 
         let draft = std::mem::take(&mut *draft.lock().expect("no panic while it is held"));
@@ -377,7 +388,8 @@ impl<'a> Volume<'a> {
             let content = if is_settled { Content::Settled(file) } else { Content::Unsettled(file) };
             Ok(Some(Item { entry: found.entry, content }))
         };
-        self.upload(Box::new(walk(&self.root).filter_map(move |found| found.and_then(read).transpose())))
+        let listing = self.draft.walk(&self.root);
+        self.upload(Box::new(listing.filter_map(move |found| found.and_then(read).transpose())))
     }
 
     fn upload(&mut self, items: archive::Items) -> Result<()> {

@@ -54,7 +54,13 @@ impl Repository {
         drop(indexed);
 
         labels.extend(Base::labels(timeline, end.stop_lsn, end.time_ms));
-        let source = Source { repository: self.clone(), directory: data.path.clone(), dump: None, labels };
+        let source = Source {
+            repository: self.clone(),
+            directory: data.path.clone(),
+            excluded: Vec::new(),
+            dump: None,
+            labels,
+        };
         let volume = Volume {
             source: &source,
             root: data.root.clone(),

@@ -4,7 +4,7 @@
 use super::{Draft, Obstacle};
 use crate::archive::{Content, Item, Items};
 use crate::error::Error;
-use crate::walk::{Entry, Found, Stamp, fingerprint, walk};
+use crate::walk::{Entry, Found, Stamp, fingerprint};
 use nodectl_base::tree::settle::Cutoff;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -102,7 +102,7 @@ impl Staging {
         let mut touched = BTreeSet::new();
         let walked = std::thread::scope(|scope| {
             (0..COPIERS).for_each(|_| drop(scope.spawn(copy_all)));
-            self.walk(walk(root), draft, round, &mut touched, &check, jobs)
+            self.walk(draft.walk(root), draft, round, &mut touched, &check, jobs)
         });
 
         let outcome = walked.and_then(|()| obstacle.into_inner().map_or(Ok(()), Err));

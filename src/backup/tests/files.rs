@@ -36,6 +36,24 @@ fn fill(fixture: &Fixture) {
 }
 
 #[test]
+fn excluded_file_is_left_out_and_an_excluded_directory_is_empty() {
+    let fixture = Fixture::new();
+    for name in ["cache/a/b", "cache2/a", "db/main", "db/main.lock"] {
+        fixture.write(name, "x");
+    }
+    let excluded = vec!["cache".into(), "db/main.lock".into(), "absent".into()];
+    let source = Source { excluded, ..fixture.source() };
+
+    let snapshot = back_up(&[source], &fixture.options(), &mut NoWriters).unwrap().0.remove(0);
+
+    let found =
+        run(Command::new("find").current_dir(fixture.restore(&snapshot)).args([".", "-mindepth", "1"]));
+    let mut names: Vec<&str> = found.lines().collect();
+    names.sort_unstable();
+    assert_eq!(names, ["./cache", "./cache2", "./cache2/a", "./db", "./db/main"]);
+}
+
+#[test]
 fn restore_preserves_content_and_metadata() {
     if !is_root() {
         return;

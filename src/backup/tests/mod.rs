@@ -52,7 +52,13 @@ impl Fixture {
 
     fn source(&self) -> Source {
         let labels = [("release".to_owned(), "7".to_owned())].into();
-        Source { repository: self.repository.clone(), directory: self.volume.clone(), dump: None, labels }
+        Source {
+            repository: self.repository.clone(),
+            directory: self.volume.clone(),
+            excluded: Vec::new(),
+            dump: None,
+            labels,
+        }
     }
 
     fn options(&self) -> Options {

@@ -141,11 +141,12 @@ pub struct Walk {
     /// The open directories, each with its path and its remaining names in reverse order.
     stack: Vec<(Arc<File>, PathBuf, Vec<OsString>)>,
     depth_max: usize,
+    excluded: Vec<PathBuf>,
 }
 
 impl Walk {
     pub fn new(root: &Arc<File>) -> Self {
-        Self { root: Some(root.clone()), stack: Vec::new(), depth_max: DEPTH_MAX }
+        Self { root: Some(root.clone()), stack: Vec::new(), depth_max: DEPTH_MAX, excluded: Vec::new() }
     }
 
     /// Replaces [`DEPTH_MAX`].
@@ -153,8 +154,16 @@ impl Walk {
         Self { depth_max, ..self }
     }
 
+    /// Omits these paths below the root. A directory among them stays, without its entries.
+    pub fn excluding(self, excluded: Vec<PathBuf>) -> Self {
+        Self { excluded, ..self }
+    }
+
     fn visit(&mut self, directory: Arc<File>, name: &OsStr, path: PathBuf) -> Result<Option<Found>> {
         let Some(stamp) = unless_gone(Stamp::at(&*directory, name), &path)? else { return Ok(None) };
+        if stamp.kind() != FileType::Directory && self.excluded.contains(&path) {
+            return Ok(None);
+        }
         let mut entry = Entry { path, stamp, link_target: None, attributes: Vec::new() };
 
         match stamp.kind() {
@@ -196,6 +205,9 @@ impl Walk {
         // Before the names, so that a later change to them shows in the stamp.
         entry.stamp = Stamp::of(&directory).map_err(Error::file("read", path))?;
         entry.attributes = read_attributes(&directory, path)?;
+        if self.excluded.contains(path) {
+            return Ok(());
+        }
 
         let mut names = Vec::new();
         let listing = unless_gone(rustix::fs::Dir::read_from(&directory), path)?;

@@ -6,6 +6,7 @@ use super::series::is_up;
 use super::{AUTHOR, Access, Backups, Outcome, TICK, record, retention};
 use crate::store::StoreError;
 use nodectl_model::ClusterState;
+use nodectl_model::app::files::SYNCED_DIRECTORY;
 use nodectl_model::app::volume::trash::VolumeChange;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{Provenance, Subject, restore_point, source};
@@ -321,6 +322,7 @@ fn volumes_job(state: &ClusterState, job: &Job) -> Result<v1::BackUpVolumesJob, 
             record: Some((&**record).into()),
             repository: state.repository_path(subject),
             labels: labels(state, job, subject),
+            excluded: stored_paths(state, &record.key, spec.exclude),
             dump_command: if dump_instance.is_some() { spec.dump } else { Vec::new() },
             dump_instance: dump_instance.unwrap_or(0),
             dump_timeout_ms: spec.dump_timeout.map_or(0, millis),
@@ -329,6 +331,16 @@ fn volumes_job(state: &ClusterState, job: &Job) -> Result<v1::BackUpVolumesJob, 
 
     let max_pause_ms = pauses.into_iter().min().map(|pause| u32::try_from(millis(pause)).unwrap_or(u32::MAX));
     Ok(v1::BackUpVolumesJob { volumes, max_pause_ms, is_urgent: is_for_point(job) })
+}
+
+/// A volume that is synced with its release has the app's files in a directory of their own.
+fn stored_paths(state: &ClusterState, key: &VolumeKey, paths: Vec<String>) -> Vec<String> {
+    let releases = state.app(&key.app).into_iter().flat_map(|app| state.current_releases(app));
+    let is_synced = releases.flat_map(|release| release.spec.processes.values()).any(|process| {
+        let mut mounts = process.mounts.iter().filter(|mount| mount.volume_name() == Some(key.name.as_str()));
+        mounts.any(|mount| process.syncs(mount))
+    });
+    if is_synced { paths.iter().map(|path| format!("{SYNCED_DIRECTORY}/{path}")).collect() } else { paths }
 }
 
 /// The id of the instance that runs the dump command, or 0 for the only writer. Other users of a shared volume may

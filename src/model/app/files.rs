@@ -17,6 +17,9 @@ pub const ENTRIES_MAX: usize = 100_000;
 /// where the container's own /dev hides it.
 pub const DIRECTORY: &str = "dev/files";
 
+/// The directory of a synced volume that containers see.
+pub const SYNCED_DIRECTORY: &str = "files";
+
 /// Begins the note in a container's log on a synced file that both sides have changed. Servers search for it.
 pub const CONFLICT_NOTE: &str = "sync conflict: ";
 

@@ -22,6 +22,8 @@ pub struct BackupSpec {
     /// An IANA name; `None` is UTC.
     pub timezone: Option<String>,
     pub retention: Option<Duration>,
+    /// Paths below the mount point that backups leave out.
+    pub exclude: Vec<String>,
     /// Runs in the instance before each copy; empty if there is none.
     pub dump: Vec<String>,
     pub dump_timeout: Option<Duration>,
@@ -40,12 +42,16 @@ impl BackupSpec {
         // A JSON string is a TOML string, except that TOML also escapes DEL.
         let quoted = |text: &str| serde_json::Value::from(text).to_string().replace('\u{7f}', "\\u007f");
         let span = |duration: Duration| quoted(&Span(duration).to_string());
-        let words: Vec<String> = self.dump.iter().map(|word| quoted(word)).collect();
+        let list = |items: &[String]| {
+            let items: Vec<String> = items.iter().map(|item| quoted(item)).collect();
+            (!items.is_empty()).then(|| format!("[{}]", items.join(", ")))
+        };
         let keys = [
             ("schedule", self.schedule.as_deref().map(quoted)),
             ("timezone", self.timezone.as_deref().map(quoted)),
             ("retention", self.retention.map(|retention| quoted(&format_period(retention)))),
-            ("dump", (!words.is_empty()).then(|| format!("[{}]", words.join(", ")))),
+            ("exclude", list(&self.exclude)),
+            ("dump", list(&self.dump)),
             ("dump_timeout", self.dump_timeout.map(span)),
             ("max_pause", self.max_pause.map(span)),
             ("drill", self.skips_drills.then(|| "false".to_owned())),

@@ -140,7 +140,7 @@ impl<'a> NewVolume<'a> {
             let is_same_slot = slot == self.slot || owner.placement.extent == Extent::Everywhere;
             Some(self.mount).filter(|it| it.volume().is_some() && process == self.process && is_same_slot)?
         };
-        takes_files(owner, mount).then_some(mount.path.as_str())
+        (!owner.syncs(mount)).then_some(mount.path.as_str())
     }
 
     /// The last of `layers` with data for the volume, and its directory. `describe` gives a layer's process and slot.
@@ -158,9 +158,11 @@ impl<'a> NewVolume<'a> {
     }
 }
 
-/// A volume that is synced with the release's files has a layout of its own.
-fn takes_files(process: &ProcessSpec, mount: &Mount) -> bool {
-    !process.container.files.iter().any(|file| file.sync && file.path == mount.path)
+impl ProcessSpec {
+    /// Whether the volume is synced with the release's files. It then has a layout of its own, and takes no others.
+    pub fn syncs(&self, mount: &Mount) -> bool {
+        self.container.files.iter().any(|file| file.sync && file.path == mount.path)
+    }
 }
 
 impl DeletedVolume {

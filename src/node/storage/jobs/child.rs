@@ -103,6 +103,7 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
                 sources.push(Source {
                     repository: open(&volume.repository)?,
                     directory,
+                    excluded: volume.excluded.into_iter().map(Into::into).collect(),
                     dump,
                     labels: volume.labels,
                 });
@@ -111,8 +112,13 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
         }
         Operation::BackUpDirectory(job) => {
             let repository = open(&job.repository)?;
-            let source =
-                Source { repository, directory: job.directory.into(), dump: None, labels: job.labels };
+            let source = Source {
+                repository,
+                directory: job.directory.into(),
+                excluded: Vec::new(),
+                dump: None,
+                labels: job.labels,
+            };
             (snapshots, reply.warnings) =
                 nodectl_backup::back_up(&[source], &Options::default(), &mut NoWriters)?;
         }

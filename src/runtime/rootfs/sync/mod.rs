@@ -36,7 +36,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(super) const FILES: &str = "files";
+pub(super) const FILES: &str = nodectl_model::app::files::SYNCED_DIRECTORY;
 const STATE: &str = "state.json";
 /// An entry that is being written.
 const STAGED: &str = "staged";

@@ -8,11 +8,13 @@ use crate::manifest::parser::reader::{Field, Keys, Section};
 use std::time::Duration;
 
 const BACKUP_KEYS: Keys = Keys {
-    known: &["schedule", "timezone", "retention", "dump", "dump_timeout", "max_pause", "drill"],
+    known: &["schedule", "timezone", "retention", "exclude", "dump", "dump_timeout", "max_pause", "drill"],
     later: &[],
     elsewhere: &[(&["keep", "retain"], "retention = \"30d\""), (&["command"], "dump = \"…\"")],
 };
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+const EXCLUDED_MAX: usize = 64;
+const PATH_BYTES_MAX: usize = 1024;
 
 /// The volume's name and settings, unless it has the default ones.
 pub(crate) fn read(volume: &Section<'_>, mount: &Mount) -> Option<(String, BackupSpec)> {
@@ -26,7 +28,7 @@ pub(crate) fn read(volume: &Section<'_>, mount: &Mount) -> Option<(String, Backu
         Some("true") => BackupSpec::default(),
         Some("false" | "off" | "never") => BackupSpec { is_opted_out: true, ..BackupSpec::default() },
         _ if field.is_string() => BackupSpec { schedule: schedule(&field), ..BackupSpec::default() },
-        _ if field.is_table() => table(&field.section(field.inside(), "{ retention = \"90d\" }")?),
+        _ if field.is_table() => table(&field.section(field.inside(), "{ retention = \"90d\" }")?, mount),
         _ => {
             field.wrong("false, a schedule such as \"hourly\", or a table such as { retention = \"90d\" }")?
         }
@@ -34,7 +36,7 @@ pub(crate) fn read(volume: &Section<'_>, mount: &Mount) -> Option<(String, Backu
     (spec != BackupSpec::default()).then(|| (name.to_owned(), spec))
 }
 
-fn table(section: &Section<'_>) -> BackupSpec {
+fn table(section: &Section<'_>, mount: &Mount) -> BackupSpec {
     section.check_keys(&BACKUP_KEYS);
     if let Some(field) = section.get("dump_timeout").filter(|_| section.get("dump").is_none()) {
         field.fail("has no effect without a dump command");
@@ -52,11 +54,33 @@ fn table(section: &Section<'_>) -> BackupSpec {
         retention: section
             .get("retention")
             .and_then(|field| field.quantity("a period with its unit", "\"30d\"", parse_retention)),
+        exclude: section.get("exclude").and_then(|field| exclude(&field, mount)).unwrap_or_default(),
         dump: section.get("dump").and_then(|field| field.command()).unwrap_or_default(),
         dump_timeout: span("dump_timeout", Duration::from_secs(1), 24 * HOUR, "2h"),
         max_pause: span("max_pause", Duration::ZERO, PAUSE_MAX, "5s"),
         skips_drills: section.get("drill").and_then(|field| field.boolean()) == Some(false),
     }
+}
+
+/// Each path may be relative to the mount point, or be the one that the container sees.
+fn exclude(field: &Field<'_>, mount: &Mount) -> Option<Vec<String>> {
+    let paths = field.strings("paths", "[\"cache\"]")?;
+    if paths.len() > EXCLUDED_MAX {
+        field.fail(format_args!("has {} entries; the limit is {EXCLUDED_MAX}", paths.len()));
+        return None;
+    }
+
+    let prefix = format!("{}/", mount.path);
+    let mut excluded = Vec::new();
+    for path in &paths {
+        let plain = path.strip_prefix(&prefix).unwrap_or(path).trim_start_matches("./").trim_end_matches('/');
+        let is_below = plain.split('/').all(|part| !matches!(part, "" | "." | ".."));
+        if !is_below || plain.contains(['*', '?', '\0']) || plain.len() > PATH_BYTES_MAX {
+            field.fail(format_args!("has {path:?}: write a path below {}, without patterns", mount.path));
+        }
+        excluded.push(plain.to_owned());
+    }
+    Some(excluded)
 }
 
 fn schedule(field: &Field<'_>) -> Option<String> {
@@ -87,6 +111,9 @@ mod tests {
             assert_eq!(read_backup(&spec.to_toml()), Ok(Some(spec)), "{value}");
         }
 
+        let spec = read_backup("{ exclude = ['./cache/', '/data/tmp/a b'] }").unwrap().unwrap();
+        assert_eq!(spec.to_toml(), r#"{ exclude = ["cache", "tmp/a b"] }"#);
+
         assert_eq!(read_backup("true"), Ok(None));
         assert_eq!(read_backup("{}"), Ok(None));
         assert_eq!(read_backup(table).unwrap().unwrap().timezone.as_deref(), Some("Europe/Berlin"));
@@ -99,6 +126,9 @@ mod tests {
             ("{ keep = '7d' }", "retention = \"30d\""),
             ("{ retention = 7 }", "such as \"30d\""),
             ("{ schedule = '5s' }", "at least a minute"),
+            ("{ exclude = ['*.log'] }", "without patterns"),
+            ("{ exclude = ['/database'] }", "a path below /data"),
+            ("{ exclude = ['a/../..'] }", "a path below /data"),
             ("{ dump = '' }", "must name a program"),
             ("{ dump_timeout = '1h' }", "without a dump command"),
             ("{ max_pause = '2m' }", "must be from"),
