@@ -5,6 +5,8 @@
 //! `data` is new: it is filled as `new`, synced and renamed, so a fill interrupted by a crash starts over. One that
 //! has taken over the files of an earlier container has them in `inherited`, which is filled in place of `new`.
 //!
+//! A new volume inside an older one starts with a copy of the files that it covers.
+//!
 //! `volume_content` provides a volume's initial content, and `sync` keeps one up to date with a read-only seed.
 //! `volumes` manages ownership and lifecycle.
 
@@ -44,6 +46,8 @@ pub(crate) struct Opened<'a> {
     /// The seed that the volume is kept in sync with.
     synced_with: Option<sync::Upload>,
     secrets: Vec<&'a MountedFile>,
+    /// The directory of another volume that this new one is about to hide.
+    covered: Option<OwnedFd>,
 }
 
 /// Opens the mounts' sources, outermost path first: an image's symlinks may nest one mount in another.
@@ -71,7 +75,42 @@ pub fn open<'a>(all: &'a [Mount], layers: &[PathBuf]) -> Result<Vec<Opened<'a>>,
         let synced_with = upload.map_err(io_error(format!("open the files for {}", mount.path)))?;
         Ok(Opened { synced_with, secrets, ..open_one(mount, in_root(&mount.path))? })
     };
-    mounts.into_iter().map(open).collect()
+    let mut opened: Vec<Opened<'a>> = Vec::new();
+    for mount in mounts {
+        let mut next = open(mount)?;
+        next.covered =
+            find_covered(&next, &opened).map_err(io_error(format!("read the files below {}", mount.path)))?;
+        opened.push(next);
+    }
+    Ok(opened)
+}
+
+/// The files that `inner` hides in the nearest of `outer` that has content, if `inner` is a new volume.
+fn find_covered(inner: &Opened<'_>, outer: &[Opened<'_>]) -> io::Result<Option<OwnedFd>> {
+    let Some(own) = inner.volume() else { return Ok(None) };
+    if inner.synced_with.is_some() || sys::fd_path(own).join(CONTENT).try_exists()? {
+        return Ok(None);
+    }
+
+    for outer in outer.iter().rev() {
+        let Ok(relative) = Path::new(&inner.mount.path).strip_prefix(&outer.mount.path) else { continue };
+        let Some(dir) = outer.volume() else { continue };
+        let part = match outer.mounted_part(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            part => part?,
+        };
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+        let covered = match rustix::fs::openat2(&part, relative, flags, Mode::empty(), resolve) {
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::XDEV | Errno::LOOP) => return Ok(None),
+            covered => covered?,
+        };
+
+        // An empty one may be only the mount point of an earlier volume, which belongs to root.
+        let has_files = std::fs::read_dir(sys::fd_path(&covered))?.next().is_some();
+        return Ok(has_files.then_some(covered));
+    }
+    Ok(None)
 }
 
 fn open_one<'a>(mount: &'a Mount, in_root: Option<&'a Path>) -> Result<Opened<'a>, Error> {
@@ -87,7 +126,7 @@ fn open_one<'a>(mount: &'a Mount, in_root: Option<&'a Path>) -> Result<Opened<'a
         MountSource::Tmpfs { .. } | MountSource::Files { .. } => None,
     };
 
-    Ok(Opened { mount, source, in_root, synced_with: None, secrets: Vec::new() })
+    Ok(Opened { mount, source, in_root, synced_with: None, secrets: Vec::new(), covered: None })
 }
 
 /// A detached bind mount. The path was resolved when it was checked against the allow-list, so a
@@ -142,12 +181,18 @@ fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> 
 }
 
 impl Opened<'_> {
+    /// The directory of a named volume.
+    fn volume(&self) -> Option<&OwnedFd> {
+        match self.mount.source {
+            MountSource::Volume { .. } => self.source.as_ref(),
+            _ => None,
+        }
+    }
+
     /// Gives a new volume its first content. An empty shared one gets it from any later container too, as in
     /// Docker, because the first to start may be the one whose image has nothing there.
     pub(crate) fn fill(&self, root: &Root, user: &Identity, id_base: Option<u32>) -> Result<(), Error> {
-        let (MountSource::Volume { .. }, Some(dir)) = (&self.mount.source, &self.source) else {
-            return Ok(());
-        };
+        let Some(dir) = self.volume() else { return Ok(()) };
 
         let fill = || -> io::Result<()> {
             let is_shared = sys::fd_path(dir).join(SHARED).try_exists()?;
@@ -181,8 +226,9 @@ impl Opened<'_> {
         remove_all(&sys::fd_path(dir).join(FILLING))?;
         rustix::fs::mkdirat(dir, FILLING, Mode::from_raw_mode(0o755))?;
         let new = open_for_copy(dir, FILLING)?;
+        self.copy_covered(&new)?;
         match self.first_content(root)? {
-            None if self.synced_with.is_some() => {}
+            None if self.synced_with.is_some() || self.covered.is_some() => {}
             Some(content) => self.copy_content(&content, &new, user, id_base)?,
             None => rustix::fs::fchown(&new, Some(Uid::from_raw(user.uid)), Some(Gid::from_raw(user.gid)))?,
         }
@@ -202,6 +248,7 @@ impl Opened<'_> {
         id_base: Option<u32>,
     ) -> io::Result<()> {
         let inherited = open_for_copy(dir, INHERITED)?;
+        self.copy_covered(&inherited)?;
         if let Some(content) = self.first_content(root)? {
             self.copy_content(&content, &inherited, user, id_base)?;
         }
@@ -242,9 +289,14 @@ impl Opened<'_> {
         Ok(())
     }
 
-    /// The volume's seed, or else the image's directory at its path.
+    /// The originals stay, for a release that lacks this volume. Both volumes have unshifted ids.
+    fn copy_covered(&self, to: &OwnedFd) -> io::Result<()> {
+        self.covered.as_ref().map_or(Ok(()), |covered| volume_content::copy(covered, to, None))
+    }
+
+    /// The volume's seed, or else the image's directory at its path, unless another volume had hidden that.
     fn first_content(&self, root: &Root) -> io::Result<Option<OwnedFd>> {
-        if self.synced_with.is_some() {
+        if self.synced_with.is_some() || self.covered.is_some() && self.in_root.is_none() {
             return Ok(None);
         }
         let path = self.in_root.and_then(Path::to_str).unwrap_or(&self.mount.path);

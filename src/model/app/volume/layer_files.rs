@@ -6,7 +6,7 @@
 //! The trash entry decides how long the node keeps the layer, and draws the slot's new volumes to that node.
 
 use super::trash::DeletedVolume;
-use super::{Mount, SHARED_SLOT};
+use super::{Mount, SHARED_SLOT, VolumeKey};
 use crate::app::placement::Extent;
 use crate::app::{AppSpec, ProcessSpec};
 use crate::cluster::features::LEVEL_8;
@@ -214,13 +214,30 @@ impl ClusterState {
         retained.filter_map(|deleted| Some((deleted, deleted.layer.as_ref()?)))
     }
 
+    /// The existing volume around a new one, which then starts with the files that it covers there.
+    pub fn covered_volume(&self, app: &AppKey, volume: &NewVolume<'_>) -> Option<VolumeKey> {
+        let process = volume.spec.processes.get(volume.process)?;
+        let inner = volume.mount;
+        if self.volumes.contains_key(&inner.volume_key(app, volume.slot)?) || process.syncs(inner) {
+            return None;
+        }
+
+        let around = process.mounts.iter().filter(|outer| is_within(&inner.path, &[&outer.path]));
+        let existing = around.filter_map(|outer| {
+            let key = outer.volume_key(app, volume.slot)?;
+            self.volumes.contains_key(&key).then_some((outer.path.len(), key))
+        });
+        existing.max().map(|(_, key)| key)
+    }
+
     /// The layer in the trash with which a volume of the app would start, and its directory.
     pub fn layer_for<'a>(
         &'a self,
         app: &'a AppKey,
         volume: &NewVolume<'a>,
     ) -> Option<(&'a DeletedVolume, &'a str)> {
-        if self.volumes.contains_key(&volume.mount.volume_key(app, volume.slot)?) {
+        let exists = self.volumes.contains_key(&volume.mount.volume_key(app, volume.slot)?);
+        if exists || self.covered_volume(app, volume).is_some() {
             return None;
         }
         let chosen = volume

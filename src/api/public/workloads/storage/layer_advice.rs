@@ -146,10 +146,54 @@ impl<'a> Advice<'a> {
             }
         }
 
+        for (process, spec) in &self.spec.processes {
+            for slot in 1..=self.app.count(process, spec) {
+                for mount in &spec.mounts {
+                    let volume = NewVolume { spec: self.spec, process, slot, mount };
+                    if let Some(key) = mount.volume_key(&self.app.key, slot)
+                        && let Some(outer) = self.state.covered_volume(&self.app.key, &volume)
+                    {
+                        let source = format!(
+                            "volume {outer} has in {}, if any; the originals stay there, hidden",
+                            mount.path
+                        );
+                        notes.insert(key, source);
+                    }
+                }
+            }
+        }
+
         let describe = |(key, source)| {
             Finding::note(&key, format!("the new volume {key} starts with the files that {source}"))
         };
-        notes.into_iter().map(describe).collect()
+        notes.into_iter().map(describe).chain(self.remounted_volumes()).collect()
+    }
+
+    /// A note for each existing volume that returns to a path in another, where the serving release may have written.
+    fn remounted_volumes(&self) -> Vec<Finding> {
+        let app = &self.app.key;
+        let Some(serving) = self.app.serving.and_then(|number| self.state.release(app, number)) else {
+            return Vec::new();
+        };
+
+        let mut notes = Vec::new();
+        for (name, process) in &self.spec.processes {
+            let Some(before) = serving.spec.processes.get(name) else { continue };
+            for mount in &process.mounts {
+                if let Some(inner) =
+                    mount.volume_key(app, 1).filter(|key| self.state.volumes.contains_key(key))
+                    && let Some(outer) = mount_over(before, &mount.path).filter(|it| it.path != mount.path)
+                    && let Some(outer) = outer.volume_key(app, 1)
+                {
+                    let text = format!(
+                        "volume {inner} exists already, so it hides the files that volume {outer} has in {}",
+                        mount.path
+                    );
+                    notes.push(Finding::note(&inner, text));
+                }
+            }
+        }
+        notes
     }
 
     /// One for each process that has lost data, about its first such slot.
