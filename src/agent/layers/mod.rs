@@ -37,6 +37,7 @@ pub(crate) fn keep_layer(trash: &LayerTrash, layer: &Path, needs_space: bool) {
     }
 
     let mut files = LayerFiles { was_paused, ..scan::scan(layer, &origin) };
+    origin.unmount_files(layer);
     contents::count_unnamed(layer, &origin, &mut files);
     if files.is_empty() {
         return;

@@ -48,10 +48,14 @@ impl Scan<'_> {
         let mut count = 0;
         let mut likely = VecDeque::from([(PathBuf::from("/"), Directory::Ordinary)]);
         let mut unlikely = VecDeque::new();
+        let mut mounted = self.mounted_files();
         while count < ENTRIES_MAX
             && let Some((directory, kind)) = likely.pop_front().or_else(|| unlikely.pop_front())
         {
-            for (path, metadata) in list(&self.layer, &directory) {
+            let listed = self.list(&self.layer, &directory).into_iter();
+            let listed = listed.filter(|(path, _)| !self.is_mount_or_source(path));
+            let listed = listed.map(|(path, metadata)| (path, metadata, kind));
+            for (path, metadata, kind) in mounted.drain(..).chain(listed) {
                 count += 1;
                 if is_within(&path, &self.origin.disposable) {
                     continue;
@@ -70,6 +74,43 @@ impl Scan<'_> {
         found
     }
 
+    /// The release's `files` that the container has written to, each with the kind of the directory around it.
+    fn mounted_files(&self) -> Vec<(PathBuf, Metadata, Directory)> {
+        let mut found = Vec::new();
+        for path in self.origin.mounted_files.keys() {
+            let Ok(metadata) = self.stat(&self.layer, path) else { continue };
+            let above: Vec<&Path> = path.ancestors().skip(1).filter(|it| it.parent().is_some()).collect();
+            let kind = above.iter().rev().fold(Directory::Ordinary, |kind, path| self.classify(path, kind));
+            found.push((path.clone(), metadata, kind));
+        }
+        found
+    }
+
+    fn is_mount_or_source(&self, path: &Path) -> bool {
+        self.origin.mounted_files.iter().any(|(mounted, stored)| mounted == path || stored == path)
+    }
+
+    /// The first entries of a directory; none if it has vanished, or a link has taken its place.
+    fn list(&self, root: &File, directory: &Path) -> Vec<(PathBuf, Metadata)> {
+        let Ok(opened) = self.open(root, directory, OFlags::DIRECTORY) else { return Vec::new() };
+        let entries =
+            fs::read_dir(format!("/proc/self/fd/{}", opened.as_raw_fd())).into_iter().flatten().flatten();
+        let describe =
+            |entry: fs::DirEntry| Some((directory.join(entry.file_name()), entry.metadata().ok()?));
+        entries.take(DIRECTORY_ENTRIES_MAX).filter_map(describe).collect()
+    }
+
+    fn stat(&self, root: &File, path: &Path) -> io::Result<Metadata> {
+        self.open(root, path, OFlags::PATH)?.metadata()
+    }
+
+    /// `path` is the one that the container sees.
+    fn open(&self, root: &File, path: &Path, flags: OFlags) -> io::Result<File> {
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+        let path = self.origin.stored_path(path);
+        Ok(rustix::fs::openat2(root, &path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)?.into())
+    }
+
     /// An image's `VOLUME` is for data whatever its name, such as `/etc/gitea` or `/root/.ollama`.
     fn classify(&self, path: &Path, parent: Directory) -> Directory {
         let child = parent.child(path, &self.origin.working_dir);
@@ -86,7 +127,7 @@ impl Scan<'_> {
         if may_be_database && self.is_sqlite(&path) {
             let mut log = path.clone().into_os_string();
             log.push("-wal");
-            let log = stat(&self.layer, Path::new(&log)).ok().filter(|log| log.len() > 0);
+            let log = self.stat(&self.layer, Path::new(&log)).ok().filter(|log| log.len() > 0);
 
             let is_changed = log.is_some() || !self.is_from_image(&path, metadata);
             let bytes = metadata.len() + log.as_ref().map_or(0, Metadata::len);
@@ -106,7 +147,7 @@ impl Scan<'_> {
     /// Whether the overlay copied the file only because it was opened for writing, or got another owner.
     fn is_from_image(&self, path: &Path, metadata: &Metadata) -> bool {
         let version = |it: &Metadata| (it.len(), it.mtime(), it.mtime_nsec());
-        let original = || self.image.iter().find_map(|layer| stat(layer, path).ok());
+        let original = || self.image.iter().find_map(|layer| self.stat(layer, path).ok());
         milliseconds(metadata.mtime(), metadata.mtime_nsec()) <= i128::from(self.origin.ready_at.unix_ms)
             && original().is_some_and(|original| version(&original) == version(metadata))
     }
@@ -114,7 +155,7 @@ impl Scan<'_> {
     fn is_sqlite(&self, path: &Path) -> bool {
         let mut header = [0; SQLITE_HEADER.len()];
         let read =
-            open(&self.layer, path, OFlags::NONBLOCK).and_then(|mut file| file.read_exact(&mut header));
+            self.open(&self.layer, path, OFlags::NONBLOCK).and_then(|mut file| file.read_exact(&mut header));
         read.is_ok() && header == SQLITE_HEADER
     }
 
@@ -149,10 +190,14 @@ impl Scan<'_> {
 
     /// Placeholders such as `.keep` and databases do not count.
     fn image_has_files(&self, directory: &Path) -> bool {
+        if self.origin.mounted_files.keys().any(|it| it != directory && it.starts_with(directory)) {
+            return true;
+        }
+
         let mut count = 0;
         let mut pending: Vec<_> = self.image.iter().map(|layer| (layer, directory.to_owned())).collect();
         while let Some((layer, directory)) = pending.pop() {
-            for (path, metadata) in list(layer, &directory) {
+            for (path, metadata) in self.list(layer, &directory) {
                 count += 1;
                 let is_hidden =
                     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
@@ -188,24 +233,6 @@ pub(super) fn describe(path: &Path, directory: Option<&Path>) -> DataPath {
 
 fn milliseconds(seconds: i64, nanoseconds: i64) -> i128 {
     i128::from(seconds) * 1000 + i128::from(nanoseconds) / 1_000_000
-}
-
-/// The first entries of a directory; none if it has vanished, or a link has taken its place.
-fn list(root: &File, directory: &Path) -> Vec<(PathBuf, Metadata)> {
-    let Ok(opened) = open(root, directory, OFlags::DIRECTORY) else { return Vec::new() };
-    let entries =
-        fs::read_dir(format!("/proc/self/fd/{}", opened.as_raw_fd())).into_iter().flatten().flatten();
-    let describe = |entry: fs::DirEntry| Some((directory.join(entry.file_name()), entry.metadata().ok()?));
-    entries.take(DIRECTORY_ENTRIES_MAX).filter_map(describe).collect()
-}
-
-fn stat(root: &File, path: &Path) -> io::Result<Metadata> {
-    open(root, path, OFlags::PATH)?.metadata()
-}
-
-fn open(root: &File, path: &Path, flags: OFlags) -> io::Result<File> {
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-    Ok(rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)?.into())
 }
 
 #[cfg(test)]
@@ -276,6 +303,19 @@ mod tests {
         assert_eq!(
             scan_after(script, Origin { image_volumes, ..Origin::default() }),
             ["/app/.state /app/.state"]
+        );
+    }
+
+    #[test]
+    fn writes_to_mounted_files_have_their_paths_in_the_container() {
+        let script = "mkdir -p www $IMAGE/../dev/files/a ../dev/files/a/uploads; echo x >$IMAGE/../dev/files/a/index.php
+                      cd ../dev/files; echo x >a/uploads/1; echo x >a/orders; echo x >b";
+        let mounts = [("/app/www", "/dev/files/a"), ("/srv/list.txt", "/dev/files/b")];
+        let mounted_files =
+            mounts.into_iter().map(|(mounted, stored)| (mounted.into(), stored.into())).collect();
+        assert_eq!(
+            scan_after(script, Origin { mounted_files, ..Origin::default() }),
+            ["/app/www/orders", "/app/www/uploads /app/www/uploads", "/srv/list.txt"]
         );
     }
 

@@ -13,9 +13,10 @@ mod tree;
 
 pub(crate) use tree::remove_whiteouts;
 
-use crate::Container;
+use crate::rootfs::layer_files::path_in_root;
 use crate::rootfs::mounts::{CONTENT, INHERITED};
 use crate::rootfs::remove::remove_all;
+use crate::{Container, Mount};
 use nodectl_model::app::volume::layer_files::{KeptLayer, LayerFiles, is_within};
 use nodectl_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -47,6 +48,9 @@ pub struct Origin {
     /// The paths of the image's `VOLUME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub image_volumes: Vec<String>,
+    /// The writable `files` of the release: each path in the container, with the one that layers have for it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub mounted_files: BTreeMap<PathBuf, PathBuf>,
 }
 
 impl Origin {
@@ -62,9 +66,18 @@ impl Origin {
     pub fn record(container: &Container, ready_at: Timestamp, disposable: &[String]) -> io::Result<()> {
         let layer = container.writable_layer();
         let config = container.config();
-        // The records of version 0.7 lack the image's volumes.
+        let is_seed = |mount: &Mount| config.mounts.iter().filter(|it| it.path == mount.path).count() > 1;
+        let mut mounted_files = BTreeMap::new();
+        for mount in config.mounts.iter().filter(|mount| !mount.read_only && !is_seed(mount)) {
+            if let Some(stored) = path_in_root(mount, &config.layers) {
+                mounted_files.insert(PathBuf::from(&mount.path), Path::new("/").join(stored));
+            }
+        }
+
+        // The records of earlier versions lack these fields.
         let recorded = Self::of(&layer);
-        if !layer.exists() || recorded.as_ref().is_some_and(|it| it.image_volumes == config.volumes) {
+        let is_complete = |it: &Self| it.image_volumes == config.volumes && it.mounted_files == mounted_files;
+        if !layer.exists() || recorded.as_ref().is_some_and(is_complete) {
             return Ok(());
         }
 
@@ -77,11 +90,30 @@ impl Origin {
             image_layers: config.layers.clone(),
             disposable: disposable.to_vec(),
             image_volumes: config.volumes.clone(),
+            mounted_files,
         };
         let path = layer.with_file_name(ORIGIN);
         let temporary = path.with_extension("new");
         fs::write(&temporary, serde_json::to_vec(&origin)?)?;
         fs::rename(temporary, path)
+    }
+
+    /// The path that layers have for `path` of the container.
+    pub fn stored_path(&self, path: &Path) -> PathBuf {
+        let innermost = self.mounted_files.iter().rev().find_map(|(mounted, stored)| {
+            Some(stored.components().chain(path.strip_prefix(mounted).ok()?.components()).collect())
+        });
+        innermost.unwrap_or_else(|| path.to_owned())
+    }
+
+    /// Moves the writes to the release's `files` to their paths in the container, where an export or a new volume
+    /// finds them. Call once the container has ended.
+    pub fn unmount_files(&self, layer: &Path) {
+        for (mounted, stored) in &self.mounted_files {
+            if let Err(error) = tree::move_within(layer, stored, mounted) {
+                tracing::warn!(%error, path = %mounted.display(), "could not move mounted files in a layer");
+            }
+        }
     }
 }
 

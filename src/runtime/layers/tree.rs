@@ -1,14 +1,15 @@
 //! Changes the files of a layer that no container writes to any more. Follows no link.
 
+use crate::host::sys;
 use crate::rootfs::remove::remove_all;
 use crate::rootfs::volume_content;
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, lchown};
-use std::path::Path;
+use std::path::{Component, Path};
 
 /// Converts host ids to container ids, as a volume has them. Can be repeated.
 pub(super) fn prepare(layer: &Path, id_base: Option<u32>) {
@@ -53,6 +54,37 @@ pub(super) fn move_directory(layer: &Path, path: &str, target: &Path) -> io::Res
     }
     rustix::fs::syncfs(File::open(target)?)?;
     Ok(true)
+}
+
+/// Moves `from` to `to`, which are absolute paths in `layer`, if there is such a file or directory.
+pub(super) fn move_within(layer: &Path, from: &Path, to: &Path) -> io::Result<()> {
+    let Some((old_name, new_name)) = from.file_name().zip(to.file_name()) else { return Ok(()) };
+    let source = match open_parent(layer, from, false) {
+        Err(Errno::NOENT) => return Ok(()),
+        source => source?,
+    };
+    if rustix::fs::statat(&source, old_name, AtFlags::SYMLINK_NOFOLLOW).is_err() {
+        return Ok(());
+    }
+
+    // Only the mount point can be there, since the mount hid it from the container.
+    let target = open_parent(layer, to, true)?;
+    remove_all(&sys::fd_path(&target).join(new_name))?;
+    Ok(rustix::fs::renameat(&source, old_name, &target, new_name)?)
+}
+
+fn open_parent(layer: &Path, path: &Path, creates: bool) -> rustix::io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut directory = rustix::fs::open(layer, flags, Mode::empty())?;
+    for component in path.parent().into_iter().flat_map(Path::components) {
+        let Component::Normal(name) = component else { continue };
+        if creates {
+            // Opening it reports any failure that matters.
+            let _ = rustix::fs::mkdirat(&directory, name, Mode::from_raw_mode(0o755));
+        }
+        directory = rustix::fs::openat(&directory, name, flags, Mode::empty())?;
+    }
+    Ok(directory)
 }
 
 fn copy_directory(source: &OwnedFd, target: &Path) -> io::Result<()> {
