@@ -1,4 +1,4 @@
-//! The queue of the backup loop, whose rules are in `operations::backups::job`.
+//! The queue of the backup loop, whose rules are in `model::backup::job`.
 
 pub use nodectl_operations::backups::job::{Operation, Replacement, Task};
 

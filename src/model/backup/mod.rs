@@ -16,6 +16,7 @@ pub mod built_in;
 pub mod earlier;
 pub mod handover;
 mod images;
+pub mod job;
 mod lineage;
 pub mod project;
 mod repository;

@@ -1,8 +1,9 @@
 //! The decisions about backups that operations share with the leader's backup loop and the API.
 
-pub mod job;
 pub mod project;
 pub mod restore;
+
+pub use nodectl_model::backup::job;
 
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::NodeStatus;

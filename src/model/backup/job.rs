@@ -1,13 +1,13 @@
 //! Work that a user has asked for. It is stored, so that it outlasts the client and the leader.
 
-use nodectl_model::ClusterState;
-use nodectl_model::app::volume::VolumeKey;
-use nodectl_model::backup::{Backup, Subject};
-use nodectl_model::cluster::records::{Owner, Record};
-use nodectl_model::cluster::settings::SettingChange;
-use nodectl_model::command::Rejection;
-use nodectl_model::ids::{NodeId, ProcessName};
-use nodectl_model::operation::{self, Actor, Aspect};
+use crate::ClusterState;
+use crate::app::volume::VolumeKey;
+use crate::backup::{Backup, Subject};
+use crate::cluster::records::{Owner, Record};
+use crate::cluster::settings::SettingChange;
+use crate::command::Rejection;
+use crate::ids::{NodeId, ProcessName};
+use crate::operation::{self, Actor, Aspect};
 use serde::{Deserialize, Serialize};
 
 const OPERATIONS: &str = "backup/operation/";
