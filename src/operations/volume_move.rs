@@ -1,7 +1,8 @@
 //! Moves volumes to another node, with the instances that use them.
 //!
 //! The volumes are copied in rounds while the instances run. Then a hold keeps the scheduler off them, the instances
-//! stop, and a last round copies the rest. One command moves all volumes and ends the hold.
+//! stop, and a last round copies the rest. One command moves all volumes and ends the hold. A move never stops a task:
+//! it waits before the first round and again before the last, and no job starts a run meanwhile.
 
 use crate::attempt::{Attempt, Progress, unknown_step, waiting};
 use crate::effect::{Level, NodeEffect, Round, VolumeEffect};
@@ -111,8 +112,8 @@ fn copy(attempt: &mut Attempt, mut plan: VolumeMove) -> Result<Progress, Error> 
         return copy_rounds(attempt, &plan, progress);
     }
 
-    if let Some(rejection) = plan.keys().find_map(|key| attempt.state.check_no_task_mounts(key).err()) {
-        return waiting(rejection.to_string());
+    if let Some(task) = awaited_task(&attempt.state, &plan) {
+        return waiting(task);
     }
     if plan.size_bytes.is_none() {
         plan.size_bytes = Some(attempt.query(VolumeEffect::CheckMove(originals(&plan), plan.destination))?);
@@ -212,7 +213,13 @@ fn stop_instances(attempt: &mut Attempt, mut plan: VolumeMove) -> Result<Progres
     check_current(attempt, &plan)?;
     let is_held = attempt.state.setting(&attempt.operation.hold_key()).is_some();
     let users = attempt.state.users_of_any(plan.keys());
-    if !is_held {
+    if is_held {
+        // One that was placed just before the hold fails the move, so that the app does not stay down for it.
+        check_no_task_writes(&attempt.state, &plan)?;
+    } else {
+        if let Some(task) = awaited_task(&attempt.state, &plan) {
+            return waiting(task);
+        }
         check_may_stop(&attempt.state, &plan)?;
         plan.ready_instances = users.iter().filter(|user| user.is_ready()).count();
     }
@@ -240,8 +247,8 @@ fn stop_instances(attempt: &mut Attempt, mut plan: VolumeMove) -> Result<Progres
     }
 
     // A command that mounts a volume from now on changes this version, so that the copy is refused.
+    check_no_task_writes(&attempt.state, &plan)?;
     for volume in &mut plan.volumes {
-        attempt.state.check_no_task_mounts(&volume.key)?;
         volume.app_modified = attempt.state.users_modified(&volume.key);
     }
     attempt.operation.plan = Plan::VolumeMove(plan);
@@ -261,6 +268,7 @@ fn switch(attempt: &mut Attempt, mut plan: VolumeMove) -> Result<Progress, Error
 
     // The destination may have filled up, or a deploy may have added a volume.
     attempt.refresh()?;
+    check_no_task_writes(&attempt.state, &plan)?;
     check_may_stop(&attempt.state, &plan)?;
 
     let mut copies = Vec::new();
@@ -369,11 +377,29 @@ fn check_current(attempt: &Attempt, plan: &VolumeMove) -> Result<(), Error> {
     Ok(())
 }
 
+/// Describes a task that has one of the volumes, or a release command whose restore point would be lost in the move.
+fn awaited_task(state: &ClusterState, plan: &VolumeMove) -> Option<String> {
+    for key in plan.keys() {
+        if let Err(rejection) = state.check_no_run_writes(key).and_then(|()| state.check_no_task_mounts(key))
+        {
+            return Some(rejection.to_string());
+        }
+    }
+
+    let mut points = state.deployments_awaiting_points();
+    let deployment =
+        points.find(|it| state.restore_point_scope(it).volumes.iter().any(|key| plan.contains(key)))?;
+    Some(format!("a restore point is being recorded before the release command of {}", deployment.app))
+}
+
+fn check_no_task_writes(state: &ClusterState, plan: &VolumeMove) -> Result<(), Error> {
+    Ok(plan.keys().try_for_each(|key| state.check_no_task_writes(key))?)
+}
+
 /// Refuses to stop instances that could not start at the destination, and the members of a Postgres database.
 pub fn check_may_stop(state: &ClusterState, plan: &VolumeMove) -> Result<(), Error> {
     let volumes = originals(plan);
     for record in &volumes {
-        state.check_no_task_mounts(&record.key)?;
         if state.postgres(&record.key.app).is_some() {
             state.check_volume_unused(record)?;
         }

@@ -120,7 +120,9 @@ pub fn unmovable_instances(state: &ClusterState, node: NodeId) -> usize {
     let ctx = Context::new(state, state.now);
     state
         .instances_on(node)
-        .filter(|i| state.spec_of(i).is_some_and(ProcessSpec::has_volumes) || ctx.is_everywhere(i))
+        .filter(|i| {
+            state.spec_of(i).is_some_and(|spec| spec.has_volumes() && !spec.once) || ctx.is_everywhere(i)
+        })
         .count()
 }
 

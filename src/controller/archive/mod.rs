@@ -140,9 +140,7 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
 
     wanted.extend(is_on.then_some(Work::Expire));
     wanted.extend(state.rehearsing().map(|deployment| Work::Rehearse(deployment.app.clone(), deployment.id)));
-    let deployments =
-        state.apps.values().filter_map(|app| state.deployments.get(&(app.key.clone(), app.deployment?)));
-    for deployment in deployments.filter(|deployment| state.awaits_restore_point(deployment)) {
+    for deployment in state.deployments_awaiting_points() {
         wanted.insert(Work::RecordRestorePoint(deployment.app.clone(), deployment.id));
     }
     let has_waste = !state.spent_forks().is_empty() || !spent_records(state).is_empty();

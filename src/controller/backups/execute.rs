@@ -9,6 +9,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::files::SYNCED_DIRECTORY;
 use nodectl_model::app::volume::trash::VolumeChange;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::backup::job::awaited_run;
 use nodectl_model::backup::{Provenance, Subject, restore_point, source};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
@@ -159,6 +160,11 @@ impl Backups {
             return Ok(v1::BackupJobReply::default());
         }
 
+        // This comes before the download, because a staged copy expires. No further run starts during a restore.
+        while awaited_run(&self.store.view().state, replacements).is_some() {
+            tokio::time::sleep(TICK).await;
+        }
+
         let mut staged = Vec::new();
         let outcome = match self.stage(state, job, replacements, &mut staged).await {
             Ok(mut reply) => {
@@ -187,7 +193,7 @@ impl Backups {
         outcome
     }
 
-    /// Waits a while for the tasks that have the volumes, since a job may start at any time during the download.
+    /// Waits a while for the tasks that have the volumes, since a command may start at any time during the download.
     async fn commit_restore(&self, staged: &[VolumeRecord]) -> Result<(), StoreError> {
         let since = Instant::now();
         let must_wait = || {

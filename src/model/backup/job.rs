@@ -178,6 +178,20 @@ impl Operation {
     }
 }
 
+impl ClusterState {
+    /// Whether a restore of the volume has started, and has not ended.
+    pub(crate) fn is_volume_being_restored(&self, key: &VolumeKey) -> bool {
+        // A search is much cheaper than parsing every record.
+        let restores = self.settings_under(OPERATIONS).filter(|(_, it)| it.value.contains("\"restore\":"));
+        restores.filter_map(|(_, setting)| setting.readable(&OPERATION)).any(|operation| {
+            operation.incarnation == self.incarnation
+                && operation.started_at_ms.is_some()
+                && operation.finished_at_ms.is_none()
+                && operation.task.targets().contains(&key)
+        })
+    }
+}
+
 /// Returns an operation for each task, and the changes that store the new ones. A task that is already queued
 /// is not queued again.
 ///
@@ -224,4 +238,10 @@ pub fn enqueue(
     }
 
     Ok((operations, changes))
+}
+
+/// Describes the job's run or the release command that a restore waits for.
+pub fn awaited_run(state: &ClusterState, replacements: &[Replacement]) -> Option<String> {
+    let rejection = replacements.iter().find_map(|it| state.check_no_run_writes(&it.target).err())?;
+    Some(rejection.to_string())
 }

@@ -143,6 +143,13 @@ impl ClusterState {
             && self.obstacle_to_point(deployment).is_none()
     }
 
+    /// The deployments for which [`Self::awaits_restore_point`] holds.
+    pub fn deployments_awaiting_points(&self) -> impl Iterator<Item = &Deployment> {
+        let running =
+            self.apps.values().filter_map(|app| self.deployments.get(&(app.key.clone(), app.deployment?)));
+        running.map(|deployment| &**deployment).filter(|deployment| self.awaits_restore_point(deployment))
+    }
+
     /// The data of the deployment's release, and of the one that it replaces.
     pub fn restore_point_scope(&self, deployment: &Deployment) -> Scope<'_> {
         let store = self.backup_store().unwrap_or_default();

@@ -5,12 +5,14 @@ use super::{KEY_PREFIX, Kind, State, Task};
 use crate::ClusterState;
 use crate::app::volume::VolumeKey;
 use crate::apply::Effects;
+use crate::cluster::features::LEVEL_9;
 use crate::cluster::node::NodeStatus;
 use crate::cluster::records::{JOB_RUN, TASK};
 use crate::cluster::settings::{SettingChange, SettingOp};
 use crate::command::Rejection;
-use crate::ids::{AppKey, AppName, TenantName};
+use crate::ids::{AppKey, AppName, NodeId, TenantName};
 use crate::instance::{Desired, Instance};
+use crate::operation::Plan;
 use std::sync::Arc;
 
 /// Only the records of tasks with volumes contain this, and a search is much cheaper than parsing them all.
@@ -75,16 +77,57 @@ impl ClusterState {
         self.check_not_mounted(key, |task| task.kind != Kind::Job)
     }
 
-    /// As [`Self::check_no_task_mounts`], for a restore. That stops the volume's instances, but must not end a migration.
+    /// As [`Self::check_no_task_mounts`], for a restore or a move. Those stop the volume's instances, but must not end a
+    /// migration.
     ///
     /// # Errors
     /// Names the task or the release command.
     pub fn check_no_task_writes(&self, key: &VolumeKey) -> Result<(), Rejection> {
         self.check_no_task_mounts(key)?;
+        self.check_no_migration(key)
+    }
+
+    /// Checks for the writers that end by themselves: a release command, and a job's run, even between two actions.
+    ///
+    /// # Errors
+    /// Names the job or the release command.
+    pub fn check_no_run_writes(&self, key: &VolumeKey) -> Result<(), Rejection> {
+        self.check_no_migration(key)?;
+        for (job, run) in self.all_job_runs(ACTIVE_PREFIX) {
+            let entry = Task::volume_entry(&job.app, key);
+            let has_volume =
+                run.tasks.iter().any(|it| it.volumes.contains(&entry) && self.is_node_up(it.node()));
+            if job.app.tenant == key.app.tenant && run.state == State::Running && has_volume {
+                return Err(used_by_job(key, job.app.app.as_str(), job.name.as_str()));
+            }
+        }
+        Ok(())
+    }
+
+    /// The reason that no job may start a run on the volume. Otherwise a move or a restore might never find it unused.
+    /// This follows from their records, so it ends however they end, and needs no pause of the job.
+    pub fn hold_on_runs(&self, key: &VolumeKey) -> Option<String> {
+        let is_moving = self.active_operations().any(|operation| {
+            operation.is_advancing()
+                && matches!(&operation.plan, Plan::VolumeMove(plan) if plan.contains(key))
+        });
+        if is_moving {
+            Some(format!("volume {key} is moving to another node"))
+        } else if self.is_volume_being_restored(key) {
+            Some(format!("volume {key} is being restored"))
+        } else {
+            None
+        }
+    }
+
+    fn check_no_migration(&self, key: &VolumeKey) -> Result<(), Rejection> {
+        // A `once` process lists its own volumes. `apply` makes this check, so older logs must not count it.
+        let is_command = |user: &Instance| {
+            self.instance_access(user).is_some()
+                || (self.feature_level >= LEVEL_9 && self.spec_of(user).is_some_and(|spec| spec.once))
+        };
         let is_migrating = |user: &&Arc<Instance>| {
-            user.desired == Desired::Run
-                && self.instance_access(user).is_some()
-                && self.nodes.get(&user.node).is_some_and(|node| node.status == NodeStatus::Up)
+            user.desired == Desired::Run && is_command(user) && self.is_node_up(user.node)
         };
         match self.users_of(key).into_iter().find(is_migrating).map(|user| &user.app) {
             Some(app) => Err(Rejection::Conflict(format!(
@@ -94,15 +137,17 @@ impl ClusterState {
         }
     }
 
+    fn is_node_up(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up)
+    }
+
     fn check_not_mounted(&self, key: &VolumeKey, counts: fn(&Task) -> bool) -> Result<(), Rejection> {
         let mounts = |task: &Task| {
             let app = task.app().filter(|app| app.tenant == key.app.tenant);
             app.is_some_and(|app| task.volumes.contains(&Task::volume_entry(&app, key)))
         };
         match self.mounting_tasks().filter(counts).find(mounts) {
-            Some(Task { kind: Kind::Job, owner, created_by: job, .. }) => Err(Rejection::Conflict(format!(
-                "volume {key} is in use by the job {owner}/{job}: wait for it, or run `nodectl job stop {owner}/{job}`"
-            ))),
+            Some(Task { kind: Kind::Job, owner, created_by: job, .. }) => Err(used_by_job(key, &owner, &job)),
             Some(Task { id, created_by, .. }) => Err(Rejection::Conflict(format!(
                 "volume {key} is in use by the command {id} of {created_by}: wait for it, or run `nodectl job task cancel {id}`"
             ))),
@@ -146,6 +191,12 @@ impl ClusterState {
         records
             .any(|it| task.volumes.contains(&Task::volume_entry(app, &it.key)) && self.user_of(it).is_none())
     }
+}
+
+fn used_by_job(key: &VolumeKey, app: &str, job: &str) -> Rejection {
+    Rejection::Conflict(format!(
+        "volume {key} is in use by the job {app}/{job}: wait for it, or run `nodectl job stop {app}/{job}`"
+    ))
 }
 
 /// The running tasks of a job's run, with the job's name as their author.

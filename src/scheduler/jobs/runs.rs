@@ -136,6 +136,10 @@ fn begin(
 /// Checks that a run can start. Returns its nodes if the job runs everywhere.
 fn first_nodes(context: &mut Context<'_>, spec: &JobSpec, needs: &Requirements) -> Result<Vec<u128>, String> {
     let state = context.state;
+    if let Some(hold) = needs.volumes.iter().find_map(|record| state.hold_on_runs(&record.key)) {
+        return Err(hold);
+    }
+
     let matching =
         state.nodes.values().filter(|node| spec.is_everywhere() && mismatch(node, needs).is_none());
     let nodes: Vec<u128> = matching.map(|node| node.id.0).collect();

@@ -52,6 +52,34 @@ fn running_app_follows_a_move_and_a_leave_without_losing_a_request_or_a_write() 
 }
 
 #[test]
+fn move_waits_for_a_migration_and_for_a_job_that_always_has_a_run() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let process = "volumes = ['data:/data']\n[[job]]\nname = 'sync'\nschedule = '@every 2s'\noverlap = 'queue'\n\
+                       memory = '32MB'\ncommand = 'echo ran >/data/run; sleep 3'";
+        server.deploy("db", process);
+        let _worker = lab.join(2, &server, "--worker");
+        server.wait_for("exec db/web.1 -- cat /data/run", "ran");
+
+        let migration =
+            "echo half >/data/schema; until [ -e /data/go ]; do sleep 1; done; echo whole >/data/schema";
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                server.deploy("db", &format!("{process}\n[deploy]\nrelease_command = '{migration}'"))
+            });
+            server.wait_for("exec db/web.1 -- cat /data/schema", "half");
+            scope.spawn(|| server.ok("volume move db/data.1 m2"));
+            server.wait_for("operation ls -o json", "in use by the release command");
+            server.ok("exec db/web.1 -- sh -c ': >/data/go'");
+        });
+
+        assert_contains(&server.ok("volume ls"), "m2");
+        server.wait_for("exec db/web.1 -- cat /data/schema", "whole");
+        server.wait_for("exec db/web.1 -- sh -c ': >/data/run; sleep 4; cat /data/run'", "ran");
+    });
+}
+
+#[test]
 fn drain_moves_the_apps_that_share_a_volume_together() {
     with_lab(|lab| {
         let server = lab.init("");

@@ -7,6 +7,7 @@ use nodectl_controller::backups::operation::{Operation, Task};
 use nodectl_controller::backups::series::{is_up, subjects};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::Subject;
+use nodectl_model::backup::job::awaited_run;
 use nodectl_proto::v1;
 use std::time::Duration;
 
@@ -28,6 +29,12 @@ impl Api {
         }
         if operation.status() != "running" {
             return None;
+        }
+
+        if let Task::Restore(replacements) = &operation.task
+            && let Some(run) = awaited_run(state, replacements)
+        {
+            return Some(run);
         }
 
         let subjects = operation.task.subjects();

@@ -5,6 +5,8 @@ use crate::testing::{World, key};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::app::volume::layer_files::{DataPath, KeptLayer, LayerFiles};
 use nodectl_model::app::{ProcessSpec, Release};
+use nodectl_model::backup::Backup;
+use nodectl_model::backup::job::{self, Replacement};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{NodeId, ProcessName};
 use nodectl_model::instance::{Desired, Instance};
@@ -13,6 +15,7 @@ use nodectl_model::task::job::{JobKey, Trigger};
 use nodectl_model::time::Timestamp;
 use nodectl_model::{manifest, project};
 use std::sync::Arc;
+use std::time::Duration;
 
 const DATA: &str = "volumes = ['data:/data']";
 const ON_NODE_3: &str = "where = { node = 'node-3' }";
@@ -50,6 +53,24 @@ fn settle(world: &mut World) {
         plan(world);
         world.all_ready();
         world.all_gone();
+    }
+}
+
+fn request_run(world: &mut World) {
+    let job = JobKey { app: key("shop"), name: ProcessName::new("j").unwrap() };
+    let mut draft = Draft::load(&world.state, &job, world.now);
+    draft.request(Trigger::Manual, &[world.now.unix_ms], "ann").unwrap();
+    let action = draft.into_action(usize::MAX).unwrap();
+    world.act(action).into_result().unwrap();
+}
+
+/// Lets a second pass first, so that a waiting run is tried again.
+fn plan_jobs(world: &mut World, planner: &mut Planner) {
+    world.now = world.now.saturating_add(Duration::from_secs(1));
+    for _ in 0..3 {
+        for decision in planner.step(&world.state, world.now) {
+            world.act(decision.action).into_result().unwrap();
+        }
     }
 }
 
@@ -183,20 +204,47 @@ fn a_job_runs_on_the_node_of_its_volume_and_counts_as_a_writer() {
     settle(&mut world);
     assert_eq!(world.state.check_no_task_mounts(&data()), Ok(()));
 
-    let job = JobKey { app: key("shop"), name: ProcessName::new("j").unwrap() };
-    let mut draft = Draft::load(&world.state, &job, world.now);
-    draft.request(Trigger::Manual, &[world.now.unix_ms], "ann").unwrap();
-    let action = draft.into_action(usize::MAX).unwrap();
-    world.act(action).into_result().unwrap();
     let mut planner = Planner::default();
-    for _ in 0..3 {
-        for decision in planner.step(&world.state, world.now) {
-            world.act(decision.action).into_result().unwrap();
-        }
-    }
+    request_run(&mut world);
+    plan_jobs(&mut world, &mut planner);
 
     assert_eq!(planner.assigned().map(|it| it.task.node()).collect::<Vec<_>>(), [NodeId(3)]);
     let refusal = world.state.check_no_task_mounts(&data()).unwrap_err().to_string();
     assert!(refusal.contains("`nodectl job stop shop/j`"), "{refusal}");
     world.act(Action::RemoveApp { app: key("shop"), volumes: true }).into_result().unwrap();
+}
+
+#[test]
+fn a_restore_awaits_the_active_run_and_holds_back_the_next_until_it_ends() {
+    let mut world = cluster(&format!("{DATA}\n{JOB}\noverlap = 'allow'"));
+    let mut planner = Planner::default();
+    request_run(&mut world);
+    plan_jobs(&mut world, &mut planner);
+
+    let record = world.state.volumes[&data()].clone();
+    let replacements = vec![Replacement {
+        source: data(),
+        backup: Backup::default(),
+        target: data(),
+        process: record.process.clone(),
+        node: record.node,
+        replaces: record.modified,
+        is_lost: false,
+        store: String::new(),
+    }];
+    let task = job::Task::Restore(replacements.clone());
+    let mut restore = job::Operation::new("r".into(), task, world.state.incarnation, 0);
+    restore.started_at_ms = Some(1);
+    world.act(Action::ChangeSettings(vec![restore.write()])).into_result().unwrap();
+    request_run(&mut world);
+    plan_jobs(&mut world, &mut planner);
+    assert_eq!(planner.assigned().count(), 1);
+    assert!(job::awaited_run(&world.state, &replacements).unwrap().contains("the job shop/j"));
+
+    let mut restore = job::Operation::get(&world.state, "r").unwrap();
+    restore.finished_at_ms = Some(2);
+    restore.error = "the store is gone".into();
+    world.act(Action::ChangeSettings(vec![restore.write()])).into_result().unwrap();
+    plan_jobs(&mut world, &mut planner);
+    assert_eq!(planner.assigned().count(), 2);
 }
