@@ -52,6 +52,9 @@ impl Host {
         }
 
         if let Some(guest) = &process.container.guest {
+            if guest.is_refused() {
+                return Err(guest.refusal.clone());
+            }
             guard.withheld = WithheldVolumes::create(self.volumes.data_dir(), guest, &mut mounts)
                 .map_err(|error| format!("could not create the stand-in for a volume: {error}"))?;
         }

@@ -1,4 +1,5 @@
-//! Stands in for a volume that a task cannot have, and notices if the task uses it.
+//! Stands in for a volume that a task cannot have, and notices if the task uses it. Only releases from before
+//! feature level 9 need this: a failed lookup leaves no trace here, so the tasks of later ones do not start at all.
 //!
 //! The stand-in is an empty directory, so a program that only checks for the directory still works. Listing it or
 //! writing to it fails the task, even if the program exits with 0.

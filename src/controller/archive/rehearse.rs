@@ -243,7 +243,10 @@ fn notice(deployment: &Deployment, message: String) -> Notice {
 fn without_production_files(state: &ClusterState, release: &Release, command: &ProcessSpec) -> ProcessSpec {
     let access = state.release_command_access(release).filter(|access| !access.mounted.is_empty());
     let mut process = access.map_or_else(|| command.clone(), |access| access.apply_to(command));
-    process.container.guest.iter_mut().for_each(|guest| guest.withheld_paths.clear());
+    if let Some(guest) = &mut process.container.guest {
+        guest.withheld_paths.clear();
+        guest.refusal.clear();
+    }
     process.mounts.retain(|mount| mount.read_only || !matches!(mount.source, Source::Host { .. }));
     process
 }

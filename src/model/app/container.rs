@@ -46,10 +46,17 @@ pub struct ContainerOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guest {
     pub owner: ProcessName,
-    /// The paths of the owner's volumes that the task cannot have.
+    /// The paths that get a stand-in for a volume. Only the tasks of releases from before feature level 9 have any.
     pub withheld_paths: Vec<String>,
-    /// The error of a task that uses one of those.
+    /// The error of a task that cannot have all the volumes; empty if it can.
     pub refusal: String,
+}
+
+impl Guest {
+    /// Whether the task must fail with [`Self::refusal`] instead of starting.
+    pub fn is_refused(&self) -> bool {
+        !self.refusal.is_empty() && self.withheld_paths.is_empty()
+    }
 }
 
 /// Overrides for TCP and HTTP probes.

@@ -35,6 +35,8 @@ pub struct Metadata {
     pub is_port_assumed: bool,
     /// Whether its release command, jobs and `run` mount its volumes. Set from feature level 8, if it has any.
     pub tasks_mount_volumes: bool,
+    /// A task that cannot have those volumes does not start. Set from feature level 9; before, it gets a stand-in.
+    pub requires_task_volumes: bool,
     /// Its rehearsal reaches only what the manifest grants. Set from feature level 9, if it has one.
     pub isolates_rehearsal: bool,
     /// The process that each job inherits from, if the manifest has volumes.

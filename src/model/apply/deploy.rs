@@ -117,7 +117,11 @@ impl ClusterState {
         let stays_stopped = app.stopped && spec.basis.as_ref().is_some_and(|basis| basis.keeps_stopped);
         let watch = if stays_stopped { Duration::ZERO } else { self.watch_for(&app, number, spec) };
         let changed_variables = self.variables_to_undo(fx, &app, spec);
-        let skips_command = spec.basis.as_ref().is_some_and(|basis| basis.skips_command);
+        let serving = app.serving.and_then(|serving| self.release(key, serving));
+        let is_repeated = self.release(key, number).zip(serving).is_some_and(|(release, serving)| {
+            !*reset_scale && self.repeats_refused_command(release, serving)
+        });
+        let skips_command = is_repeated || spec.basis.as_ref().is_some_and(|basis| basis.skips_command);
         let start = Start { watch, changed_variables, skips_command, ..Start::default() };
         let deployment = self.begin(fx, app, number, spec, message, start);
         if stays_stopped {

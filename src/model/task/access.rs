@@ -8,6 +8,7 @@ use crate::app::job::JobSpec;
 use crate::app::volume::separate_volumes::{has_several_instances, may_share};
 use crate::app::volume::{Mount, SHARED_SLOT, VolumeKey, VolumeRecord};
 use crate::app::{AppSpec, Guest, ProcessSpec, Release};
+use crate::cluster::features::LEVEL_9;
 use crate::ids::{AppKey, ProcessName};
 use crate::instance::Instance;
 use crate::manifest::{PROCESS_OF_RELEASE, primary_process, process_of_job};
@@ -21,9 +22,11 @@ pub struct Access<'a> {
     release: &'a Release,
     /// The owner's volumes that the task mounts, those of the first instance.
     pub mounted: Vec<&'a Mount>,
-    /// The others. A task that uses one of their paths fails.
+    /// The others, without which the task does not start.
     withheld: Vec<&'a Mount>,
     obstacle: Option<Obstacle>,
+    /// The release is from before feature level 9. Its task starts, and fails only if it uses a withheld path.
+    has_stand_ins: bool,
 }
 
 /// The reason that a task cannot have a volume.
@@ -68,7 +71,8 @@ impl<'a> Access<'a> {
         process.mounts.extend(self.mounted.iter().copied().cloned());
 
         // A seed has no volume to fill at a withheld path. A synced volume has a layout of its own.
-        let withheld_paths: Vec<String> = self.withheld.iter().map(|mount| mount.path.clone()).collect();
+        let stand_ins = if self.has_stand_ins { self.withheld.as_slice() } else { &[] };
+        let withheld_paths: Vec<String> = stand_ins.iter().map(|mount| mount.path.clone()).collect();
         process.container.files.retain(|file| !withheld_paths.contains(&file.path));
         let is_mounted = |path: &str| self.mounted.iter().any(|mount| mount.path == path);
         for synced in self.owner_spec.container.files.iter().filter(|it| it.sync && is_mounted(&it.path)) {
@@ -81,8 +85,18 @@ impl<'a> Access<'a> {
         process
     }
 
-    /// The error of a task that uses a withheld path, with the choices. `None` if no path is withheld.
+    /// The obstacle that keeps the task from starting.
+    pub fn blocking_obstacle(&self) -> Option<Obstacle> {
+        if self.has_stand_ins { None } else { self.obstacle }
+    }
+
+    /// The error of a task that lacks a volume, with the choices. `None` if no path is withheld.
     pub fn refusal(&self) -> Option<String> {
+        self.explain("this task", "mount_volumes = false, or `nodectl run --no-volumes`")
+    }
+
+    /// `opt_out` is the way to run `task` without volumes.
+    fn explain(&self, task: &str, opt_out: &str) -> Option<String> {
         let app = &self.release.app;
         let owner = self.owner;
         let exec = format!("use `nodectl exec {app}/{owner}.1 CMD`");
@@ -116,8 +130,7 @@ impl<'a> Access<'a> {
 
         let paths: Vec<&str> = self.withheld.iter().map(|mount| mount.path.as_str()).collect();
         Some(format!(
-            "this task cannot use {}, because {cause}; {choices}; or do without the volume: mount_volumes = false, \
-             or `nodectl run --no-volumes`",
+            "{task} cannot use {}, because {cause}; {choices}; or do without the volume: {opt_out}",
             paths.join(" or ")
         ))
     }
@@ -159,12 +172,48 @@ impl ClusterState {
         let mut access = self.release_command_access(release)?;
 
         // `scale` may have split the volume since the command's first run, and must not block its repetition.
-        if !access.withheld.is_empty() && self.repeats_command(release) {
+        if access.has_stand_ins && !access.withheld.is_empty() && self.repeats_command(release) {
             access.withheld.clear();
             access.obstacle = None;
             return Some(access).filter(|access| !access.mounted.is_empty());
         }
         Some(access)
+    }
+
+    /// The tasks that can never start as the release and the app's scale are, by name, each with its refusal.
+    pub fn refused_tasks(&self, release: &Release) -> BTreeMap<String, String> {
+        let mut refused = BTreeMap::new();
+        let mut check = |name: &str, access: Option<Access<'_>>, task: &str, opt_out: &str| {
+            if let Some(access) = access
+                && access.blocking_obstacle().is_some_and(|obstacle| obstacle != Obstacle::NotCreated)
+                && let Some(refusal) = access.explain(task, opt_out)
+            {
+                refused.insert(name.to_owned(), refusal);
+            }
+        };
+
+        let opt_out = "release_command = { command = \"…\", mount_volumes = false }";
+        check(PROCESS_OF_RELEASE, self.release_command_access(release), "the release command", opt_out);
+        for job in &release.spec.jobs {
+            let task = format!("the job {}", job.name);
+            check(
+                job.name.as_str(),
+                self.job_access(release, job),
+                &task,
+                "mount_volumes = false in its [[job]]",
+            );
+        }
+        refused
+    }
+
+    /// Whether `release` would only repeat the command of `serving`, which can no longer have its volumes. A deployment
+    /// then skips it, because `scale` must not block a change of a variable.
+    pub(crate) fn repeats_refused_command(&self, release: &Release, serving: &Release) -> bool {
+        let command = |spec: &AppSpec| spec.release_command().map(|(_, process)| process.command.clone());
+        self.release_command_access(release).is_some_and(|access| access.blocking_obstacle().is_some())
+            && serving.image == release.image
+            && command(&serving.spec) == command(&release.spec)
+            && release.spec.metadata.requires_task_volumes
     }
 
     /// Whether the running deployment changes only variables and secrets.
@@ -188,7 +237,6 @@ impl ClusterState {
             return None;
         }
         let mut access = self.access(release, &process_of_job(job, &release.spec)?, &job.process)?;
-        access.withhold_uncreated(self);
 
         let rules = &job.process.placement;
         let is_allowed = |record: &Arc<VolumeRecord>| {
@@ -201,6 +249,9 @@ impl ClusterState {
         if job.is_everywhere() || (has_own_rules && !access.records(self).iter().all(is_allowed)) {
             access.withhold_all(Obstacle::OtherNodes);
         }
+
+        // The temporary obstacle comes last, so that it hides no lasting one.
+        access.withhold_uncreated(self);
         Some(access)
     }
 
@@ -232,9 +283,12 @@ impl ClusterState {
         let is_older =
             base.is_some_and(|base| base.spec.has_volumes() && !base.spec.metadata.tasks_mount_volumes);
         let mounts = spec.has_volumes() && !is_older;
+        let keeps_stand_ins =
+            base.is_some_and(|base| base.spec.has_volumes() && !base.spec.metadata.requires_task_volumes);
 
         let metadata = Arc::make_mut(&mut spec.metadata);
         metadata.tasks_mount_volumes = mounts;
+        metadata.requires_task_volumes = mounts && !keeps_stand_ins && self.feature_level >= LEVEL_9;
         if !mounts {
             metadata.job_processes.clear();
         }
@@ -262,7 +316,16 @@ impl ClusterState {
             return None;
         }
 
-        let mut access = Access { owner, owner_spec, release, mounted, withheld: Vec::new(), obstacle: None };
+        let has_stand_ins = !is_database && !release.spec.metadata.requires_task_volumes;
+        let mut access = Access {
+            owner,
+            owner_spec,
+            release,
+            mounted,
+            withheld: Vec::new(),
+            obstacle: None,
+            has_stand_ins,
+        };
         if is_database {
             access.withhold_all(Obstacle::ManagedDatabase);
         } else if owner_spec.placement.exclusive {

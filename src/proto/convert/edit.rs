@@ -58,6 +58,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
             is_port_assumed: metadata.is_port_assumed,
             variables_of: metadata.variables_of.map(|number| number.0),
             tasks_mount_volumes: metadata.tasks_mount_volumes,
+            requires_task_volumes: metadata.requires_task_volumes,
             isolates_rehearsal: metadata.isolates_rehearsal,
             job_processes: metadata
                 .job_processes
@@ -85,6 +86,7 @@ impl From<v1::ReleaseMetadata> for Metadata {
             is_port_assumed: metadata.is_port_assumed,
             variables_of: metadata.variables_of.map(ReleaseNumber),
             tasks_mount_volumes: metadata.tasks_mount_volumes,
+            requires_task_volumes: metadata.requires_task_volumes,
             isolates_rehearsal: metadata.isolates_rehearsal,
             job_processes: metadata
                 .job_processes

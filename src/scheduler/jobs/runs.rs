@@ -14,6 +14,7 @@ use nodectl_model::app::job::{CLEANUP, JobSpec, Overlap};
 use nodectl_model::event::Fact;
 use nodectl_model::ids::NodeId;
 use nodectl_model::syntax::quantity::Span;
+use nodectl_model::task::access::Obstacle;
 use nodectl_model::task::job::{Cleanup, Run, RunRequest, RunTask, Trigger};
 use nodectl_model::task::{Outcome, State, Task};
 use nodectl_model::tenant::reservation::Reservation;
@@ -62,6 +63,10 @@ pub(super) fn start_queued(context: &mut Context<'_>, draft: &mut Draft<'_>) {
         let may_start =
             |request: &RunRequest| draft.record.pause.is_none() || request.trigger == Trigger::Manual;
         let Some(at) = draft.record.queue.iter().position(may_start) else { return };
+        if let Some(reason) = volume_wait(state, release, spec) {
+            return block(draft, at, was_blocked, reason);
+        }
+
         let needs = requirements(context, release, spec);
         let nodes = match first_nodes(context, spec, &needs) {
             Ok(nodes) => nodes,
@@ -133,13 +138,18 @@ fn begin(
     store(draft, run);
 }
 
+/// Describes a temporary obstacle to the job's volumes. After a lasting one, the run starts, and its task fails.
+fn volume_wait(state: &ClusterState, release: &Release, spec: &JobSpec) -> Option<String> {
+    let access = state.job_access(release, spec)?;
+    if access.blocking_obstacle() == Some(Obstacle::NotCreated) {
+        return access.refusal();
+    }
+    access.keys().iter().find_map(|key| state.hold_on_runs(key))
+}
+
 /// Checks that a run can start. Returns its nodes if the job runs everywhere.
 fn first_nodes(context: &mut Context<'_>, spec: &JobSpec, needs: &Requirements) -> Result<Vec<u128>, String> {
     let state = context.state;
-    if let Some(hold) = needs.volumes.iter().find_map(|record| state.hold_on_runs(&record.key)) {
-        return Err(hold);
-    }
-
     let matching =
         state.nodes.values().filter(|node| spec.is_everywhere() && mismatch(node, needs).is_none());
     let nodes: Vec<u128> = matching.map(|node| node.id.0).collect();

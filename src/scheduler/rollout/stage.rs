@@ -112,7 +112,10 @@ impl<'s, 'a> Deploying<'s, 'a> {
             (Phase::Stopped, exit) => {
                 let exit = exit.as_ref().map_or_else(|| "ended".to_owned(), ToString::to_string);
                 let lines = verdict::last_lines(instance);
-                let refusal = ctx.state.instance_access(instance).and_then(|access| access.refusal());
+                // A command that was refused has the refusal in its exit.
+                let access =
+                    ctx.state.instance_access(instance).filter(|it| it.blocking_obstacle().is_none());
+                let refusal = access.and_then(|access| access.refusal());
                 let advice = refusal.map(|it| format!(". If it needs a volume: {it}")).unwrap_or_default();
                 Some(Err(format!("the release command, {place}, {exit}{advice}{lines}")))
             }

@@ -70,22 +70,21 @@ fn tasks_share_the_volume_which_starts_with_the_files_of_the_instance() {
 }
 
 #[test]
-fn only_a_task_that_uses_a_separate_volume_fails() {
+fn a_task_that_cannot_have_its_volume_does_not_start() {
     on_own_network(|| {
         let node = start();
-        let with_command =
-            |script: &str| format!("count = 2\n{DATA}\n[deploy]\nrelease_command = ['sh', '-c', '{script}']");
-        deployed(&node, &with_command("mkdir -p /data"));
+        let separate = "volumes = [{ name = 'data', path = '/data', shared = false }]";
+        let refused = deploy(&node, &format!("count = 2\n{separate}\n[deploy]\nrelease_command = ['true']"));
+        assert!(!refused.status.success(), "{refused:?}");
+        assert!(format!("{refused:?}").contains("mount_volumes = false"), "{refused:?}");
 
-        let failed = deploy(&node, &with_command("echo migrating; echo 2 >/data/schema"));
-        assert!(!failed.status.success(), "{failed:?}");
-        assert!(format!("{failed:?}").contains("mount_volumes = false"), "{failed:?}");
-
-        for (script, status) in [("true", 0), ("ls /data", 1), ("cat /data/schema", 1), ("touch /data/x", 1)]
-        {
-            let output = node.run(&["run", "-a", "shop", "--", "sh", "-c", script]);
-            let names_choices = text(&output.stderr).contains("shared = true");
-            assert_eq!((output.status.code(), names_choices), (Some(status), status != 0), "{output:?}");
+        deployed(&node, &format!("{separate}\n[[job]]\nname = 'j'\ncommand = ['true']"));
+        node.ok(&["scale", "-a", "shop", "worker=2"]);
+        for command in [&["run", "-a", "shop", "--", "true"][..], &["job", "run", "shop/j"]] {
+            let output = node.run(command);
+            assert!(!output.status.success(), "{output:?}");
+            assert!(format!("{output:?}").contains("shared = true"), "{output:?}");
         }
+        node.ok(&["run", "-a", "shop", "--no-volumes", "--", "true"]);
     });
 }

@@ -246,6 +246,7 @@ impl Api {
                 source,
                 warnings: Vec::new(),
                 tasks_mount_volumes: spec.metadata.tasks_mount_volumes,
+                requires_task_volumes: spec.metadata.requires_task_volumes,
                 isolates_rehearsal: spec.metadata.isolates_rehearsal,
                 job_processes: spec.metadata.job_processes.clone(),
                 environment: spec.metadata.environment.clone(),

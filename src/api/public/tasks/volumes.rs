@@ -74,6 +74,10 @@ pub(super) fn beside_instance(
     state: &ClusterState,
     access: &Access<'_>,
 ) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
+    if let Some(refusal) = access.blocking_obstacle().and_then(|_| access.refusal()) {
+        return Err(Fault::Conflict(refusal));
+    }
+
     let records = access.records(state);
     for record in &records {
         if !state.tasks_with_volumes(&record.key.app).is_empty() {

@@ -149,6 +149,7 @@ fn target_keeping(
     }
     kept.volumes = volumes::keep(state, &old.app, &mut spec, present);
     metadata.tasks_mount_volumes |= !old.spec.has_volumes() && present.metadata.tasks_mount_volumes;
+    metadata.requires_task_volumes |= !old.spec.has_volumes() && present.metadata.requires_task_volumes;
     if kept.is_empty() {
         return Target { release: old.clone(), kept };
     }

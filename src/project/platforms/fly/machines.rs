@@ -26,6 +26,12 @@ pub(super) fn mounts(app: &mut App, list: &Node<'_>, groups: &[Group<'_>]) {
             let mut own = volume.clone();
             if !app.get(&group.key("count")).is_null() {
                 own["shared"] = false.into();
+                // As on Fly. It could not have the volumes of several instances.
+                let command = app.get("deploy.release_command").clone();
+                if command.is_array() && (group.process == "web" || groups.len() == 1) {
+                    let table = json!({ "command": command, "mount_volumes": false });
+                    app.set("deploy.release_command", table, &mount);
+                }
             }
             app.push(&group.key("volumes"), own, &mount);
         }

@@ -86,11 +86,13 @@ fn data() -> VolumeKey {
     VolumeKey { app: key("shop"), name: "data".into(), slot: 1 }
 }
 
-/// The paths that a task mounts, and those that it must not use.
+/// The paths that a task mounts, and those for whose lack it does not start.
 fn paths(process: &ProcessSpec) -> (String, String) {
     let mounted: Vec<&str> = process.mounts.iter().map(|mount| mount.path.as_str()).collect();
-    let withheld = process.container.guest.as_ref().map(|guest| guest.withheld_paths.join(" "));
-    (mounted.join(" "), withheld.unwrap_or_default())
+    let refused = process.container.guest.as_ref().filter(|guest| guest.is_refused());
+    let lacking =
+        refused.and_then(|guest| guest.refusal.strip_prefix("this task cannot use ")?.split(',').next());
+    (mounted.join(" "), lacking.unwrap_or_default().to_owned())
 }
 
 fn paths_of_command(world: &World) -> (String, String) {
@@ -185,15 +187,20 @@ fn a_job_gets_only_the_volumes_that_are_one_for_all_instances() {
 #[test]
 fn scale_withholds_the_volume_from_a_new_migration_but_blocks_no_repeated_one() {
     let manifest = format!("{DATA}\n{MIGRATE}");
-    for (change, withheld) in [("[env]\nVERSION = '2'", "/data"), ("[alerts]\nteam = 'ops'", "")] {
+    for (changed, paths) in [
+        (manifest.replace("/migrate", "/migrate-2"), Some((String::new(), "/data".to_owned()))),
+        (format!("{manifest}\n[env]\nMODE = '2'"), None),
+        (format!("{manifest}\n[alerts]\nteam = 'ops'"), None),
+    ] {
         let mut world = cluster(&manifest);
         let counts = [(ProcessName::new("web").unwrap(), 2)].into();
         world.act(Action::Scale { app: key("shop"), counts }).into_result().unwrap();
         settle(&mut world);
 
-        deploy(&mut world, &format!("{manifest}\n{change}"));
+        deploy(&mut world, &changed);
         plan(&mut world);
-        assert_eq!(paths_of_command(&world), (String::new(), withheld.into()), "{change}");
+        assert_eq!(instance(&world, "release").map(|_| paths_of_command(&world)), paths, "{changed}");
+        assert_eq!(world.state.deployments_of(&key("shop")).last().unwrap().skips_command, paths.is_none());
     }
 }
 
@@ -247,4 +254,19 @@ fn a_restore_awaits_the_active_run_and_holds_back_the_next_until_it_ends() {
     world.act(Action::ChangeSettings(vec![restore.write()])).into_result().unwrap();
     plan_jobs(&mut world, &mut planner);
     assert_eq!(planner.assigned().count(), 2);
+}
+
+#[test]
+fn a_run_waits_until_an_instance_has_created_its_volume() {
+    let mut world = cluster(&format!("{DATA}\ncount = 0\n{JOB}"));
+    let mut planner = Planner::default();
+    request_run(&mut world);
+    plan_jobs(&mut world, &mut planner);
+    assert_eq!(planner.assigned().count(), 0);
+
+    let counts = [(ProcessName::new("web").unwrap(), 1)].into();
+    world.act(Action::Scale { app: key("shop"), counts }).into_result().unwrap();
+    settle(&mut world);
+    plan_jobs(&mut world, &mut planner);
+    assert_eq!(planner.assigned().map(|it| it.task.volumes.join(" ")).collect::<Vec<_>>(), ["data.1"]);
 }

@@ -414,6 +414,7 @@ fn proposed_spec(
         environment: input.environment.environment.clone(),
         is_port_assumed: is_new && !input.source.declares_port(&input.image.facts(), spec),
         tasks_mount_volumes: input.declared.metadata.tasks_mount_volumes,
+        requires_task_volumes: input.declared.metadata.requires_task_volumes,
         isolates_rehearsal: input.declared.metadata.isolates_rehearsal,
         job_processes: input.declared.metadata.job_processes.clone(),
         ..Metadata::default()

@@ -18,6 +18,7 @@ pub(crate) mod data {
     pub mod new_volumes;
     pub mod opened_volumes;
     pub mod split_volumes;
+    pub mod task_volumes;
 }
 pub(crate) mod notices {
     pub mod consequences;
@@ -93,6 +94,7 @@ const RULES: &[Rule] = &[
     of_source("shared-resource", WITH_SOURCE, safety::shared_resources::check),
     of_source("upstream-job", WITH_SOURCE, references::upstream_jobs::check),
     of_source("split-volume", WITH_SOURCE, data::split_volumes::check).with_image(),
+    of_source("task-volume", &[Deploy, Edit], data::task_volumes::check).with_image(),
     of_source("task-entrypoint", WITH_SOURCE, notices::task_entrypoint::check).with_image(),
     of_source("stored-files", WITH_SOURCE, references::stored_files::check).with_image(),
     of_source("dependency", WITH_SOURCE, references::dependencies::check),
