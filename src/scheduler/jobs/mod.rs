@@ -144,7 +144,7 @@ impl Planner {
 
             // Runs end first, so that they do not cause a due time to be skipped.
             runs::advance_active(&mut context, &mut draft);
-            preemption::mark(&mut draft, &victims);
+            preemption::mark(state, &mut draft, &victims);
             due::enqueue_due(&mut draft);
             upstream::advance(&mut draft);
             runs::start_queued(&mut context, &mut draft);

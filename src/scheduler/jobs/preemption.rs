@@ -1,9 +1,10 @@
 //! Preempts the tasks of jobs. An instance never waits for a task: if only their memory is left, it is placed
-//! over them. Enough tasks are then cancelled, and start again where there is room.
+//! over them. Enough tasks are then cancelled, and those with retries start again where there is room.
 
 use super::draft::Draft;
 use super::{Assigned, JobKey};
 use nodectl_model::ClusterState;
+use nodectl_model::app::job::JobSpec;
 use nodectl_model::app::priority::{LOW, NORMAL, Rank};
 use nodectl_model::app::volume::Source;
 use nodectl_model::cluster::node::{Node, NodeStatus};
@@ -13,6 +14,8 @@ use nodectl_model::task::job::{ACTIVE_PREFIX, Run, RunTask};
 use nodectl_model::task::{Outcome, State};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+
+const NOT_REPEATED: &str = "it has no retries, so it does not start again";
 
 /// A task to preempt.
 pub struct Victim {
@@ -54,12 +57,8 @@ pub(super) fn victims<'a>(state: &'a ClusterState, assigned: impl Iterator<Item 
             && !job.is_everywhere()
             && assigned.task.volumes.is_empty()
             && job.process.mounts.iter().all(|mount| matches!(mount.source, Source::Tmpfs { .. }));
-        // Only retries show that an action is safe to interrupt and repeat.
-        let has_retries = job
-            .actions
-            .iter()
-            .any(|action| action.name.as_str() == assigned.task.action && action.retries > 0);
-        let priority = job.process.priority.unwrap_or(if has_retries { LOW } else { NORMAL });
+        let default = if may_repeat(job, &assigned.task.action) { LOW } else { NORMAL };
+        let priority = job.process.priority.unwrap_or(default);
         let rank = is_preemptible.then(|| state.rank(&assigned.job.app.tenant, priority));
         let task = Task { assigned, memory_bytes: job.process.need().memory_bytes, rank };
         by_node.entry(assigned.task.node()).or_default().push(task);
@@ -148,9 +147,10 @@ fn is_surge(state: &ClusterState, instance: &Instance) -> bool {
 }
 
 /// Marks the job's victims, so that their nodes cancel them.
-pub(super) fn mark(draft: &mut Draft<'_>, victims: &Victims) {
+pub(super) fn mark(state: &ClusterState, draft: &mut Draft<'_>, victims: &Victims) {
     let mut notices = Vec::new();
     for run in &mut draft.active {
+        let definition = state.job_in_release(draft.key, run.release);
         for task in
             run.tasks.iter_mut().filter(|task| task.state == State::Running && task.preempted.is_none())
         {
@@ -162,10 +162,11 @@ pub(super) fn mark(draft: &mut Draft<'_>, victims: &Victims) {
             };
             let reason = format!("preempted by {name}, which has a higher priority");
             task.preempted = Some(reason.clone());
-            let message = format!(
-                "run {}: {} was {reason}; it starts again where there is room",
-                run.request.number, task.action
-            );
+            let sequel = match definition {
+                Some((_, spec)) if may_repeat(spec, &task.action) => "it starts again where there is room",
+                _ => NOT_REPEATED,
+            };
+            let message = format!("run {}: {} was {reason}; {sequel}", run.request.number, task.action);
             notices.push((task.node(), message));
         }
     }
@@ -173,14 +174,25 @@ pub(super) fn mark(draft: &mut Draft<'_>, victims: &Victims) {
     notices.into_iter().for_each(|(node, message)| draft.notify(Some(node), message));
 }
 
-/// Has a victim start again, unless it ended by itself first. Returns whether it does.
-pub(super) fn repeat_if_victim(task: &mut RunTask, outcome: &mut Outcome) -> bool {
+/// Has a victim start again or fail, unless it ended by itself first. Returns whether it starts again.
+pub(super) fn settle_victim(spec: Option<&JobSpec>, task: &mut RunTask, outcome: &mut Outcome) -> bool {
     let Some(reason) = task.preempted.as_ref().filter(|_| outcome.state == State::Cancelled) else {
         return false;
     };
-    outcome.message.clone_from(reason);
-    task.is_repeated = true;
-    true
+    if spec.is_some_and(|spec| may_repeat(spec, &task.action)) {
+        outcome.message.clone_from(reason);
+        task.is_repeated = true;
+        return true;
+    }
+
+    outcome.state = State::Failed;
+    outcome.message = format!("{reason}; {NOT_REPEATED}");
+    false
+}
+
+/// Only retries show that an action is safe to interrupt and repeat.
+fn may_repeat(spec: &JobSpec, action: &str) -> bool {
+    spec.actions.iter().any(|it| it.name.as_str() == action && it.retries > 0)
 }
 
 /// The number of the action's attempts that were preempted. They use up no retry.

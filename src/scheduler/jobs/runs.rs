@@ -197,7 +197,7 @@ fn advance(context: &mut Context<'_>, draft: &mut Draft<'_>, run: &mut Run) {
     if let Some((verdict, message)) = stop.filter(|_| run.stopping.is_none()) {
         (run.stopping, run.message) = (Some(verdict), message);
     }
-    collect_outcomes(context, draft, run);
+    collect_outcomes(context, draft, run, definition.map(|(_, spec)| spec));
 
     let slots = definition.map(|(_, spec)| slots::of(run, spec, run.cleanup.is_some())).unwrap_or_default();
     let is_waiting = match definition {
@@ -270,13 +270,13 @@ fn with_failed_cleanup(actions: &Cleanup, cause: &str) -> (State, String) {
     }
 }
 
-fn collect_outcomes(context: &Context<'_>, draft: &mut Draft<'_>, run: &mut Run) {
+fn collect_outcomes(context: &Context<'_>, draft: &mut Draft<'_>, run: &mut Run, spec: Option<&JobSpec>) {
     for task in run.tasks.iter_mut().filter(|task| task.state == State::Running) {
         let reported = context.outcomes.get(&task.id).cloned();
         let Some(mut outcome) = reported.or_else(|| loss(context, draft, task.node())) else { continue };
         let is_skipped = run.skipped_actions.contains_key(&task.action);
         let is_repeated =
-            run.stopping.is_none() && !is_skipped && preemption::repeat_if_victim(task, &mut outcome);
+            run.stopping.is_none() && !is_skipped && preemption::settle_victim(spec, task, &mut outcome);
         if outcome.state == State::Cancelled && !is_skipped && !is_repeated {
             outcome.state = run.stopping.unwrap_or(State::Lost);
         }

@@ -55,6 +55,24 @@ fn preempted_task_starts_again_without_a_failure_or_the_use_of_a_retry() {
 }
 
 #[test]
+fn preempted_task_without_retries_fails_and_does_not_run_twice() {
+    let mut cluster = cluster("priority = 'low'");
+    deploy_web(&mut cluster, "memory = '40GB'\nwhere.node = 'one'");
+    cluster.end("j", State::Cancelled);
+
+    cluster.act(Action::SetStopped { app: key("web"), stopped: true });
+    converge(&mut cluster);
+    cluster.wait(5);
+
+    assert_eq!((cluster.summary().as_str(), cluster.running().len()), ("0 failed", 0));
+    assert_eq!(
+        cluster.runs()[0].message,
+        "the command on one: preempted by web/web, which has a higher priority; it has no retries, so it does \
+         not start again"
+    );
+}
+
+#[test]
 fn task_stays_unless_an_instance_with_a_higher_priority_has_no_other_room() {
     for (job_keys, web_keys) in [
         ("", "memory = '40GB'\nwhere.node = 'one'"),
