@@ -1,5 +1,6 @@
 //! Records the restore point that a release command waits for, or the reason that there is none.
 //!
+//! It waits as long as the backups work: each of them fails by itself if its store or its node stops answering.
 //! The command has not started, so a new leader simply begins again.
 
 use super::catalogue::Uploaded;
@@ -21,12 +22,11 @@ use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::Database;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
+use nodectl_model::syntax::quantity::Span;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{sleep, timeout};
 
-/// The longest delay of a deploy. It suffices to upload recent WAL, and the files changed since the last backup.
-const TIME_MAX: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason that a point could not be recorded.
@@ -34,8 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 enum Error {
     #[error("the node of volume {0} is down")]
     NodeDown(VolumeKey),
-    #[error("the backup of {0} took over {seconds} s: see `nodectl backups show`", seconds = TIME_MAX.as_secs())]
-    TooSlow(String),
+    #[error("its backups took over {} (deploy.restore_point_timeout): see `nodectl backups show`", Span(*limit))]
+    TooSlow { limit: Duration },
     #[error("could not back up {subject}: {cause}")]
     Failed { subject: String, cause: Cause },
 }
@@ -57,7 +57,9 @@ impl Archiver {
         let state = self.store.view().state;
         let Some(deployment) = state.deployments.get(&(app.clone(), id)) else { return };
 
-        let point = match self.capture(&state, deployment).await {
+        let limit = state.restore_point_timeout(deployment);
+        let captured = timeout(limit, self.capture(&state, deployment)).await;
+        let point = match captured.unwrap_or(Err(Error::TooSlow { limit })) {
             Ok((at_ms, content)) => RestorePoint::before_command(deployment, at_ms, Ok(content)),
             Err(cause) => {
                 let missing = Missing::Failed(plain_text(&cause.to_string(), MESSAGE_BYTES_MAX));
@@ -83,16 +85,15 @@ impl Archiver {
     /// Returns the point's moment and its content. A backup chooses the moment of its volumes, and the databases
     /// follow it, so that rows and files match.
     async fn capture(&self, state: &ClusterState, deployment: &Deployment) -> Result<(u64, Content), Error> {
-        let deadline = Instant::now() + TIME_MAX;
         let scope = state.restore_point_scope(deployment);
 
         let mut uploads = Vec::new();
         for database in scope.databases.values() {
-            uploads.push(in_time(deadline, format!("database {}", database.key), self.upload_wal(database)));
+            uploads.push(with_subject(format!("database {}", database.key), self.upload_wal(database)));
         }
         let mut copies = Vec::new();
         for subjects in group_by_node(state, &scope.volumes)? {
-            copies.push(in_time(deadline, format!("volume {}", subjects[0]), self.copy_volumes(subjects)));
+            copies.push(with_subject(format!("volume {}", subjects[0]), self.copy_volumes(subjects)));
         }
         let (uploads, copies) = try_join(try_join_all(uploads), try_join_all(copies)).await?;
         let (times_ms, volumes): (Vec<u64>, Vec<Volume>) = copies.concat().into_iter().unzip();
@@ -102,7 +103,7 @@ impl Archiver {
         let mut marks = Vec::new();
         for (database, first) in scope.databases.values().zip(uploads) {
             let mark = self.mark_database(database, first, moment_ms);
-            marks.push(in_time(deadline, format!("database {}", database.key), mark));
+            marks.push(with_subject(format!("database {}", database.key), mark));
         }
         Ok((moment_ms, Content { databases: try_join_all(marks).await?, volumes }))
     }
@@ -178,15 +179,8 @@ fn group_by_node(state: &ClusterState, keys: &BTreeSet<VolumeKey>) -> Result<Vec
     Ok(by_node.into_values().collect())
 }
 
-async fn in_time<T>(
-    deadline: Instant,
-    subject: String,
-    work: impl Future<Output = Result<T, Cause>>,
-) -> Result<T, Error> {
-    match timeout_at(deadline, work).await {
-        Ok(result) => result.map_err(|cause| Error::Failed { subject, cause }),
-        Err(_) => Err(Error::TooSlow(subject)),
-    }
+async fn with_subject<T>(subject: String, work: impl Future<Output = Result<T, Cause>>) -> Result<T, Error> {
+    work.await.map_err(|cause| Error::Failed { subject, cause })
 }
 
 /// Whether the database is new or has just been restored, and is about to get its first backup.

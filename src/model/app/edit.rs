@@ -10,6 +10,7 @@ use crate::manifest::edit::merge;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The keys of a release's edits, which is all that feature level 3 records of them.
 pub type EditedKeys = BTreeSet<String>;
@@ -39,6 +40,8 @@ pub struct Metadata {
     pub requires_task_volumes: bool,
     /// Its rehearsal reaches only what the manifest grants. Set from feature level 9, if it has one.
     pub isolates_rehearsal: bool,
+    /// Replaces `deploy.restore_point_timeout` for this release's own deploy.
+    pub restore_point_timeout: Option<Duration>,
     /// The process that each job inherits from, if the manifest has volumes.
     pub job_processes: std::collections::BTreeMap<crate::ids::ProcessName, crate::ids::ProcessName>,
 }
@@ -155,7 +158,12 @@ impl Metadata {
 
     /// For a release that is derived from this one, and has a deploy of its own.
     pub fn inherited(&self) -> Arc<Self> {
-        Arc::new(Self { warnings: Vec::new(), variables_of: None, ..self.clone() })
+        Arc::new(Self {
+            warnings: Vec::new(),
+            variables_of: None,
+            restore_point_timeout: None,
+            ..self.clone()
+        })
     }
 }
 
@@ -178,7 +186,12 @@ impl ClusterState {
     /// The metadata of a new release that copies the variables of `release`.
     pub fn metadata_for_copy(&self, release: &Release) -> Metadata {
         let variables_of = Some(release.variables_of());
-        Metadata { warnings: Vec::new(), variables_of, ..Metadata::clone(&release.spec.metadata) }
+        Metadata {
+            warnings: Vec::new(),
+            variables_of,
+            restore_point_timeout: None,
+            ..Metadata::clone(&release.spec.metadata)
+        }
     }
 
     /// The release that is being deployed, else the serving one, else a held one that has failed.

@@ -395,6 +395,8 @@ pub struct DeployPolicy {
     pub rehearse: bool,
     /// The apps and outside services that the rehearsal may call.
     pub rehearsal_depends_on: Vec<network::Dependency>,
+    /// The longest wait of the release command for its restore point. `None` is one hour.
+    pub restore_point_timeout: Option<Duration>,
     /// Promote automatically after a successful trial; otherwise wait for `promote`.
     pub auto_promote: bool,
     /// Set only with the canary strategy.
@@ -412,6 +414,7 @@ impl Default for DeployPolicy {
             watch: None,
             rehearse: false,
             rehearsal_depends_on: Vec::new(),
+            restore_point_timeout: None,
             auto_promote: true,
             canary: None,
         }

@@ -234,6 +234,7 @@ impl ClusterState {
                 let reply = self.record(fx, changes, notices)?;
                 self.touch_setting_users(fx, changes);
                 self.note_job_mounts(fx, changes);
+                self.renew_deadline_after_point(fx, changes);
                 Ok(reply)
             }
             Action::ChangeDependency { change, values } => self.change_dependency(fx, change, values),

@@ -4,6 +4,8 @@
 use super::Effects;
 use crate::app::canary::{Judgement, Split};
 use crate::app::{App, AppSpec, Deployment, Stage, Strategy};
+use crate::cluster::features::LEVEL_9;
+use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{AppKey, DeploymentId, InstanceId, ProcessName, ReleaseNumber};
@@ -72,6 +74,25 @@ impl ClusterState {
             true => Stage::Preparing,
             false => Stage::Trial,
         }
+    }
+
+    /// Restarts the deadline once a restore point is recorded, so that a slow backup takes no time from the command.
+    pub(super) fn renew_deadline_after_point(&mut self, fx: &Effects<'_>, changes: &[SettingChange]) {
+        if self.feature_level < LEVEL_9 {
+            return;
+        }
+        let Some(old) = changes.iter().find_map(|change| self.deployment_of_point(&change.key)) else {
+            return;
+        };
+        let Some(release) = self.release(&old.app, old.release) else { return };
+        if old.stage != Stage::Preparing || old.paused_at.is_some() {
+            return;
+        }
+
+        let at = fx.command.at;
+        let deadline_at = at.saturating_add(release.spec.deploy.deadline);
+        let deployment = Deployment { stage_since: at, deadline_at, modified: fx.index, ..old.clone() };
+        self.deployments.insert((deployment.app.clone(), deployment.id), Arc::new(deployment));
     }
 
     /// The deployment that runs, with its app.

@@ -9,6 +9,7 @@ use super::{Subject, built_in};
 use crate::ClusterState;
 use crate::app::volume::VolumeKey;
 use crate::app::{AppSpec, Deployment, DeploymentStatus, Stage};
+use crate::cluster::features::LEVEL_9;
 use crate::cluster::node::NodeStatus;
 use crate::cluster::records::RESTORE_POINT;
 use crate::cluster::settings::SettingChange;
@@ -17,11 +18,18 @@ use crate::ids::{AppKey, AppName, ReleaseNumber, TenantName};
 use crate::instance::{Instance, Phase};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// Followed by `TENANT/APP/ID`.
 pub const RECORDS: &str = "restore-point/";
 /// Begins the ids of the backup jobs of points, whose backups do not count as manual ones.
 pub const JOB_PREFIX: &str = "point-";
+/// The highest `restore_point_timeout`.
+pub const TIMEOUT_MAX: Duration = Duration::from_hours(24);
+/// A backup that stalls fails by itself much earlier, so this only ends one that is still slowly working.
+const TIMEOUT_DEFAULT: Duration = Duration::from_hours(1);
+/// Below feature level 9, the wait is part of the deployment's deadline.
+const TIMEOUT_BEFORE_LEVEL_9: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestorePoint {
@@ -141,6 +149,41 @@ impl ClusterState {
             && self.setting(&key(&deployment.app, &deployment.id.0.to_string())).is_none()
             && self.is_command_next(deployment)
             && self.obstacle_to_point(deployment).is_none()
+    }
+
+    /// The longest wait of the deployment's release command for its point.
+    pub fn restore_point_timeout(&self, deployment: &Deployment) -> Duration {
+        if self.feature_level < LEVEL_9 {
+            return TIMEOUT_BEFORE_LEVEL_9;
+        }
+        let release = self.release(&deployment.app, deployment.release);
+        let given = release
+            .and_then(|it| it.spec.metadata.restore_point_timeout.or(it.spec.deploy.restore_point_timeout));
+        given.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX)
+    }
+
+    /// The reason that the deployment's release command has no point, or will have none.
+    pub fn missing_restore_point(&self, deployment: &Deployment) -> Option<Missing> {
+        if let Some(point) = self.point_before_command(deployment) {
+            return point.content.err();
+        }
+        if deployment.status != DeploymentStatus::Running || deployment.skips_command {
+            return None;
+        }
+        match self.readable(&RESTORE_POINT, &key(&deployment.app, &deployment.id.0.to_string())) {
+            Some(point) => point.content.err(),
+            None => self.obstacle_to_point(deployment),
+        }
+    }
+
+    /// The running deployment whose point has this key.
+    pub(crate) fn deployment_of_point(&self, setting_key: &str) -> Option<&Deployment> {
+        let app = owner(setting_key.strip_prefix(RECORDS)?)?;
+        let id = self.app(&app)?.deployment?;
+        if key(&app, &id.0.to_string()) != setting_key {
+            return None;
+        }
+        self.deployments.get(&(app, id)).map(|deployment| &**deployment)
     }
 
     /// The deployments for which [`Self::awaits_restore_point`] holds.

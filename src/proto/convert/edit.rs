@@ -1,11 +1,12 @@
 //! Protobuf conversions for the records of edits to an app.
 
-use super::{Error, name};
+use super::{Error, millis, name};
 use crate::v1;
 use nodectl_model::app::edit::{Basis, Edit, EditedKeys, Metadata, Source};
 use nodectl_model::app::environment::Environment;
 use nodectl_model::ids::{ProcessName, ReleaseNumber};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 impl From<&Basis> for v1::SpecBasis {
     fn from(basis: &Basis) -> Self {
@@ -59,6 +60,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
             variables_of: metadata.variables_of.map(|number| number.0),
             tasks_mount_volumes: metadata.tasks_mount_volumes,
             requires_task_volumes: metadata.requires_task_volumes,
+            restore_point_timeout_ms: metadata.restore_point_timeout.map(millis),
             isolates_rehearsal: metadata.isolates_rehearsal,
             job_processes: metadata
                 .job_processes
@@ -87,6 +89,7 @@ impl From<v1::ReleaseMetadata> for Metadata {
             variables_of: metadata.variables_of.map(ReleaseNumber),
             tasks_mount_volumes: metadata.tasks_mount_volumes,
             requires_task_volumes: metadata.requires_task_volumes,
+            restore_point_timeout: metadata.restore_point_timeout_ms.map(Duration::from_millis),
             isolates_rehearsal: metadata.isolates_rehearsal,
             job_processes: metadata
                 .job_processes

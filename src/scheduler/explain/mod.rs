@@ -383,6 +383,7 @@ impl<'a> Explainer<'a> {
             };
             let goals: Vec<_> = Goal::all_of(self.state, app).into_iter().map(sorted).collect();
             let deploying = Deploying::of(&goals);
+            let deadline_at = deploying.as_ref().map_or(running.deadline_at, |it| it.deadline(&ctx));
             let (waits_for, refusal) = deploying
                 .map(|deploying| deploying.waits_for(&ctx, &pool_with_reservations(&ctx), false))
                 .unzip();
@@ -392,7 +393,7 @@ impl<'a> Explainer<'a> {
                 waits_for: waits_for.unwrap_or_else(|| {
                     format!("it is paused: continue with `nodectl rollout resume {}`", app.key)
                 }),
-                gives_up_in: running.paused_at.is_none().then_some(running.deadline_at.since(self.now)),
+                gives_up_in: running.paused_at.is_none().then_some(deadline_at.since(self.now)),
             });
 
             return;

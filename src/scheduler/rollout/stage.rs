@@ -24,6 +24,9 @@ pub(crate) type Sorted<'a> = (Goal<'a>, Vec<Process<'a>>);
 /// The interval between canary analyses. An operator would hardly react faster.
 const JUDGED_EVERY: Duration = Duration::from_secs(1);
 
+/// Most restore points take a second or two, and nobody should be told to skip those.
+const SLOW_RESTORE_POINT: Duration = Duration::from_secs(10);
+
 /// A running deployment with its goal, processes and release.
 pub struct Deploying<'s, 'a> {
     pub goal: &'s Goal<'a>,
@@ -68,7 +71,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
 
     /// The times at which to replan even if nothing changes.
     pub fn wakes(&self, ctx: &Context<'_>) -> impl Iterator<Item = Timestamp> {
-        let deadline = (!self.is_paused()).then_some(self.deployment.deadline_at);
+        let deadline = (!self.is_paused()).then(|| self.deadline(ctx));
         // Turning backups off ends the wait for a restore point, without a change to the app.
         let is_polled = self.is_judged() || ctx.state.awaits_restore_point(self.deployment);
         let polled = is_polled.then(|| ctx.now.saturating_add(JUDGED_EVERY));
@@ -146,7 +149,16 @@ impl<'s, 'a> Deploying<'s, 'a> {
     }
 
     fn is_overdue(&self, ctx: &Context<'_>) -> bool {
-        ctx.now >= self.deployment.deadline_at && !is_planted(Bug::ForgetsDeadlines)
+        ctx.now >= self.deadline(ctx) && !is_planted(Bug::ForgetsDeadlines)
+    }
+
+    /// The wait for a restore point has a limit of its own. The deadline then starts again.
+    pub fn deadline(&self, ctx: &Context<'_>) -> Timestamp {
+        let deadline_at = self.deployment.deadline_at;
+        if ctx.state.awaits_restore_point(self.deployment) {
+            return deadline_at.saturating_add(ctx.state.restore_point_timeout(self.deployment));
+        }
+        deadline_at
     }
 
     fn after_preparing(&self, ctx: &Context<'a>, pool: &mut Option<Pool<'a>>) -> Option<ChangeKind> {
@@ -239,7 +251,11 @@ impl<'s, 'a> Deploying<'s, 'a> {
                 ("its release command is being rehearsed on a fork of its database".to_owned(), None)
             }
             Stage::Preparing if ctx.state.awaits_restore_point(self.deployment) => {
-                ("a restore point is being recorded before its release command".to_owned(), None)
+                let mut text = "a restore point is being recorded before its release command".to_owned();
+                if ctx.now.since(self.deployment.stage_since) >= SLOW_RESTORE_POINT {
+                    text += "; `nodectl deploy --force --restore-point-timeout 0s` goes without it";
+                }
+                (text, None)
             }
             Stage::Preparing if self.command(ctx).is_some_and(|i| i.observed.phase == Phase::Running) => {
                 ("its release command is running".to_owned(), None)

@@ -245,6 +245,7 @@ impl Api {
                 rebased_edits,
                 source,
                 warnings: Vec::new(),
+                restore_point_timeout: None,
                 tasks_mount_volumes: spec.metadata.tasks_mount_volumes,
                 requires_task_volumes: spec.metadata.requires_task_volumes,
                 isolates_rehearsal: spec.metadata.isolates_rehearsal,

@@ -62,6 +62,9 @@ pub struct SourceArguments {
     /// Drop the changes made with `app set` and `domain`, which otherwise outlast a deploy
     #[arg(long)]
     pub discard_edits: bool,
+    /// Longest wait of the release command for its restore point; 0s goes without one [default: the manifest's, else 1h]
+    #[arg(long, value_name = "DURATION", value_parser = nodectl_model::syntax::quantity::parse_duration)]
+    pub restore_point_timeout: Option<std::time::Duration>,
     /// The cluster is known to have the image.
     #[arg(skip)]
     pub skips_pull: bool,

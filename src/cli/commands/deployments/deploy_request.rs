@@ -119,6 +119,7 @@ async fn prepare(
     let mut message = DeployRequest {
         reset_scale: args.reset_scale,
         discard_edits: args.discard_edits,
+        restore_point_timeout_ms: args.restore_point_timeout.map(|limit| limit.as_millis() as u64),
         env: crate::commands::apps::exec::environment(&args.env)?,
         volumes: args.volume.clone(),
         environment_context: args.build.deploy_environment.context.clone(),

@@ -222,6 +222,7 @@ impl Step {
         let mut args = SourceArguments {
             reset_scale: what.reset_scale,
             discard_edits: what.discard_edits,
+            restore_point_timeout: what.restore_point_timeout,
             build: what.build.clone(),
             choice: what.choice.clone(),
             ..Default::default()

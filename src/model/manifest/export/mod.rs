@@ -139,6 +139,7 @@ fn deploy(policy: &DeployPolicy) -> Table {
     table.put_unless("deadline", policy.deadline, usual.deadline);
     table.put_unless("auto_revert", policy.auto_revert, usual.auto_revert);
     table.put_some("watch", policy.watch);
+    table.put_some("restore_point_timeout", policy.restore_point_timeout);
     table.put_unless("rehearse", policy.rehearse, usual.rehearse);
     table.put_filled("rehearsal_depends_on", Value::texts(&policy.rehearsal_depends_on));
     table.put_unless("auto_promote", policy.auto_promote, usual.auto_promote);

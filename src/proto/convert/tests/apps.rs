@@ -266,6 +266,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
                 deadline,
                 auto_revert,
                 watch,
+                restore_point_timeout: watch,
                 rehearse: watch.is_some(),
                 rehearsal_depends_on: Vec::from_iter(watch.map(|_| {
                     nodectl_model::app::network::Dependency::local(

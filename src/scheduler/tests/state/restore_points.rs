@@ -1,7 +1,7 @@
 //! A release command waits for its restore point, and only where one can be made.
 
 use crate::testing::{World, key};
-use nodectl_model::app::Deployment;
+use nodectl_model::app::{Deployment, DeploymentStatus};
 use nodectl_model::backup::restore_point::{Content, Missing, RestorePoint};
 use nodectl_model::backup::{STORE_KEY, Store};
 use nodectl_model::cluster::records::BACKUP_STORE;
@@ -10,6 +10,7 @@ use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::ReleaseNumber;
 use nodectl_model::manifest;
 use nodectl_model::resources::Resources;
+use std::time::Duration;
 
 const VOLUME: &str = "volumes = ['data:/data']";
 
@@ -39,6 +40,19 @@ fn settle(world: &mut World) {
     }
 }
 
+fn record(world: &mut World, point: &RestorePoint) {
+    let notice = Notice {
+        kind: EventKind::DeploymentAdvanced,
+        app: Some(key("shop")),
+        target: "shop".into(),
+        node: None,
+        message: String::new(),
+        fact: None,
+    };
+    let record = Action::Record { changes: vec![point.write(&key("shop"))], notices: vec![notice] };
+    world.act(record).into_result().unwrap();
+}
+
 fn latest(world: &World) -> Deployment {
     Deployment::clone(world.state.deployments_of(&key("shop")).last().unwrap())
 }
@@ -52,16 +66,7 @@ fn release_command_starts_once_its_point_is_recorded_or_has_failed() {
         assert!(world.state.awaits_restore_point(&deployment));
 
         let point = RestorePoint::before_command(&deployment, world.now.unix_ms, content);
-        let notice = Notice {
-            kind: EventKind::DeploymentAdvanced,
-            app: Some(key("shop")),
-            target: "shop".into(),
-            node: None,
-            message: String::new(),
-            fact: None,
-        };
-        let record = Action::Record { changes: vec![point.write(&key("shop"))], notices: vec![notice] };
-        world.act(record).into_result().unwrap();
+        record(&mut world, &point);
         settle(&mut world);
 
         assert!(latest(&world).command.is_some());
@@ -92,4 +97,21 @@ fn points_of_an_app_that_is_gone_are_deleted() {
 
     let keys: Vec<String> = world.state.forgotten_restore_points().into_iter().map(|it| it.key).collect();
     assert_eq!(keys, ["restore-point/default/gone/2"]);
+}
+
+#[test]
+fn wait_for_a_point_takes_no_time_from_the_release_command() {
+    let mut world = deploying(true, VOLUME);
+    world.now = world.now.saturating_add(Duration::from_mins(30));
+    settle(&mut world);
+    assert_eq!(latest(&world).status, DeploymentStatus::Running);
+
+    let failure = Missing::Failed("the store is full".into());
+    let point = RestorePoint::before_command(&latest(&world), world.now.unix_ms, Err(failure.clone()));
+    record(&mut world, &point);
+
+    let deployment = latest(&world);
+    assert_eq!(deployment.deadline_at.since(world.now), Duration::from_mins(5));
+    assert_eq!(deployment.command, None);
+    assert_eq!(world.state.missing_restore_point(&deployment), Some(failure));
 }

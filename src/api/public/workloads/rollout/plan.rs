@@ -178,6 +178,10 @@ impl Api {
         let mut notes = schedule_notes(&spec, self.store.now().unix_ms);
         let (Foreseen { simulation, places, stopped }, after) = if occasion == Occasion::Deploy {
             notes.extend(quota_note(&state, &key, &action));
+            let mut started = state.clone();
+            if self.apply_to_copy(&mut started, action.clone()).is_ok() {
+                notes.extend(super::reports::restore_points::forecast(&started, &key));
+            }
             // The time of the state is that of its last command, which may lie in another window.
             let mut present = state.clone();
             if spec.processes.values().any(|process| !process.schedule.is_empty()) {

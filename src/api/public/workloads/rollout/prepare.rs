@@ -415,6 +415,7 @@ fn proposed_spec(
         is_port_assumed: is_new && !input.source.declares_port(&input.image.facts(), spec),
         tasks_mount_volumes: input.declared.metadata.tasks_mount_volumes,
         requires_task_volumes: input.declared.metadata.requires_task_volumes,
+        restore_point_timeout: request.restore_point_timeout_ms.map(std::time::Duration::from_millis),
         isolates_rehearsal: input.declared.metadata.isolates_rehearsal,
         job_processes: input.declared.metadata.job_processes.clone(),
         ..Metadata::default()

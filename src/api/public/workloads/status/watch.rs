@@ -200,7 +200,7 @@ impl Progress {
         let state = &view.state;
         let deployment = state.deployments.get(&(self.key.clone(), self.id))?;
         let over = deployment.status.is_over();
-        let warning = over.then(|| restore_points::warning(state, deployment)).flatten();
+        let warning = restore_points::warning(state, deployment);
         let instances: Vec<_> = state.instances_of(&self.key).map(|i| show::instance(state, i)).collect();
 
         Some(v1::DeploymentProgress {

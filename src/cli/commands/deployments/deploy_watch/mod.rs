@@ -150,6 +150,7 @@ struct Watch<'a> {
     old: PreviousInstances,
     backoff: Backoff,
     give_up_at_ms: u64,
+    has_warned_of_point: bool,
 }
 
 impl<'a> Watch<'a> {
@@ -160,7 +161,16 @@ impl<'a> Watch<'a> {
         // An initial limit. Each update resets it to a minute past the rollout's deadline, by which time the
         // rollout must have ended.
         let give_up_at_ms = units::now_ms() + 15 * 60_000;
-        Self { out, client, rollout, screen, old: PreviousInstances::default(), backoff, give_up_at_ms }
+        Self {
+            out,
+            client,
+            rollout,
+            screen,
+            old: PreviousInstances::default(),
+            backoff,
+            give_up_at_ms,
+            has_warned_of_point: false,
+        }
     }
 
     /// Waits for the rollout to end and returns its final state.
@@ -286,15 +296,13 @@ impl<'a> Watch<'a> {
                 self.give_up_at_ms = deployment.deadline_at_ms.max(units::now_ms()) + 60_000;
             }
 
+            if !progress.restore_point_warning.is_empty() && !self.has_warned_of_point {
+                self.has_warned_of_point = true;
+                self.screen.clear();
+                crate::confirm::warn(&[format!("{}: {}", self.rollout.app, progress.restore_point_warning)]);
+            }
             self.screen.show(&progress);
             if progress.over {
-                if !progress.restore_point_warning.is_empty() {
-                    self.screen.clear();
-                    crate::confirm::warn(&[format!(
-                        "{}: {}",
-                        self.rollout.app, progress.restore_point_warning
-                    )]);
-                }
                 for conflict in &progress.file_conflicts {
                     self.screen.clear();
                     say(Tone::Warn, &format!("warning: conflict in {}: {conflict}", self.rollout.app));

@@ -3,6 +3,7 @@
 use super::canary;
 use crate::app::canary::Canary;
 use crate::app::{DeployPolicy, Share, Strategy};
+use crate::backup::restore_point::TIMEOUT_MAX;
 use crate::manifest::parser::networking::network::read_dependencies;
 use crate::manifest::parser::process::duration;
 use crate::manifest::parser::reader::{Field, Keys, Section};
@@ -22,6 +23,7 @@ pub(crate) const DEPLOY_KEYS: Keys = Keys {
         "release_command",
         "rehearse",
         "rehearsal_depends_on",
+        "restore_point_timeout",
     ],
     later: &["groups", "gates", "bluegreen", "pause", "zones"],
     elsewhere: &[(&["weight", "judge", "min_requests", "sticky"], "canary = { … }")],
@@ -68,6 +70,10 @@ pub(in crate::manifest::parser) fn read(section: &Section<'_>) -> (DeployPolicy,
 
     if let Some(field) = section.get("watch") {
         policy.watch = duration(&field, Duration::ZERO, Duration::from_secs(3600), "1m");
+    }
+
+    if let Some(field) = section.get("restore_point_timeout") {
+        policy.restore_point_timeout = duration(&field, Duration::ZERO, TIMEOUT_MAX, "10m");
     }
 
     policy.rehearse = section.get("rehearse").and_then(|field| field.boolean()).unwrap_or(false);

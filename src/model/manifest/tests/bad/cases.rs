@@ -18,7 +18,7 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[deploy]\nzebra = 1",
-            "3: unknown key \"zebra\" in [deploy]: known keys are strategy, max_surge, max_unavailable, deadline, auto_revert, watch, auto_promote, canary, release_command, rehearse, rehearsal_depends_on",
+            "3: unknown key \"zebra\" in [deploy]: known keys are strategy, max_surge, max_unavailable, deadline, auto_revert, watch, auto_promote, canary, release_command, rehearse, rehearsal_depends_on, restore_point_timeout",
         ),
         (
             "[process.web]\nhealth = { htp = \"/\" }",

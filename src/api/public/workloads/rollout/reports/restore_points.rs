@@ -1,4 +1,4 @@
-//! Restore points in replies: the list of releases, the end of a deploy, and the notes of a plain rollback.
+//! Restore points in replies: the list of releases, a deploy and its plan, and the notes of a plain rollback.
 
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
@@ -23,12 +23,20 @@ pub(crate) fn view(state: &ClusterState, release: &Release) -> Option<v1::Restor
     Some(v1::RestorePointView { id: point.id, at_ms: point.at_ms, release: point.release, problem })
 }
 
-/// Says that a release command has run without a point. A first deploy has no release to return to.
+/// Says that a release command has no point, as soon as that is known. A first deploy has no release to return to.
 pub(in crate::public::workloads) fn warning(state: &ClusterState, deployment: &Deployment) -> Option<String> {
     deployment.previous?;
-    let point = state.point_before_command(deployment)?;
-    let missing = point.content.err().filter(|missing| *missing != Missing::NoData)?;
-    Some(format!("there is no restore point before {}: {missing}", point.occasion))
+    let missing = state.missing_restore_point(deployment).filter(|missing| *missing != Missing::NoData)?;
+    Some(format!(
+        "there is no restore point before {}: {missing}",
+        Occasion::ReleaseCommand(deployment.release.0)
+    ))
+}
+
+/// As [`warning`], for a plan. `after` is the state just after its deploy's command.
+pub(in crate::public::workloads) fn forecast(after: &ClusterState, app: &AppKey) -> Option<String> {
+    let deployment = after.deployments.get(&(app.clone(), after.app(app)?.deployment?))?;
+    Some(Finding::warning(app, warning(after, deployment)?).to_note())
 }
 
 /// For a rollback to `release` that leaves the data as it is.
