@@ -75,6 +75,7 @@ struct Inner {
 struct Channels {
     calls: Option<Channel>,
     logs: Option<Channel>,
+    files: Option<Channel>,
 }
 
 impl Dialer {
@@ -119,18 +120,28 @@ impl Dialer {
     pub fn log_channel(&self, node: NodeId) -> Channel {
         let mut channels = self.0.channels.lock().expect("no panic while it is locked");
         let logs = &mut channels.entry(node).or_default().logs;
-        logs.get_or_insert_with(|| self.with_windows(node, LOG_WINDOW_BYTES, LOG_STREAMS_MAX)).clone()
+        logs.get_or_insert_with(|| self.with_windows(node, LOG_WINDOW_BYTES, LOG_STREAMS_MAX, self.0.timing))
+            .clone()
+    }
+
+    /// Returns the shared channel for the files of backups. On a slow link, their megabytes would delay a heartbeat
+    /// for seconds, so that the node counted as down. A ping waits behind them too, and so gets more time.
+    pub fn file_channel(&self, node: NodeId) -> Channel {
+        let timing = Timing { ping_timeout: Timing::WAN.ping_timeout, ..self.0.timing };
+        let mut channels = self.0.channels.lock().expect("no panic while it is locked");
+        let files = &mut channels.entry(node).or_default().files;
+        files.get_or_insert_with(|| self.with_windows(node, WINDOW_BYTES, 2, timing)).clone()
     }
 
     /// A connection to `node` that is not shared.
     pub fn fresh(&self, node: NodeId) -> Channel {
-        self.with_windows(node, WINDOW_BYTES, 2)
+        self.with_windows(node, WINDOW_BYTES, 2, self.0.timing)
     }
 
     /// A new channel, which stops when `unread_streams` have each received `window_bytes`.
-    fn with_windows(&self, node: NodeId, window_bytes: u32, unread_streams: u32) -> Channel {
+    fn with_windows(&self, node: NodeId, window_bytes: u32, unread_streams: u32, timing: Timing) -> Channel {
         let dialer = self.clone();
-        let Timing { connect, ping_every, ping_timeout } = self.0.timing;
+        let Timing { connect, ping_every, ping_timeout } = timing;
         endpoint(window_bytes, unread_streams)
             .connect_timeout(connect)
             .tcp_nodelay(true)

@@ -34,7 +34,7 @@ use tokio::net::{UnixListener, UnixStream};
 /// Both are in the data directory.
 pub(crate) const DIRECTORY: &str = "backup-store";
 pub(crate) const SOCKET_NAME: &str = "backup-store.sock";
-/// Small enough not to delay Raft, which shares the connection.
+/// Small enough not to delay other jobs, which share the connection.
 const PART_BYTES: usize = 512 << 10;
 /// Enough for a slow disk to sync a file.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -107,8 +107,8 @@ impl BuiltInStore {
         let next = if self.state_source.store().is_some() { &request.holder } else { &request.server };
         let next: NodeId = next.parse().map_err(|_| unreachable("no server is known"))?;
 
-        let mut client =
-            BackupFilesClient::new(self.dialer.channel(next)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut client = BackupFilesClient::new(self.dialer.file_channel(next))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX);
         match tokio::time::timeout(TIMEOUT, client.call(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => {
