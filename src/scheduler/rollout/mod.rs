@@ -7,6 +7,7 @@ pub(super) mod command_volumes;
 pub(super) mod eviction;
 pub(super) mod goal;
 pub(super) mod in_place;
+mod off_hours;
 pub(super) mod process;
 mod shortfall;
 pub(super) mod stage;

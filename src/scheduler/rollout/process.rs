@@ -1,7 +1,7 @@
 //! One process's instances, classified against the desired state.
 
 use super::goal::{Goal, Standing, Why, standing};
-use super::{Stop, shortfall};
+use super::{Stop, off_hours, shortfall};
 use crate::context::Context;
 use crate::extent;
 use crate::placement::cordon::{self, Occupant};
@@ -72,16 +72,25 @@ pub struct Process<'a> {
 impl<'a> Process<'a> {
     /// All processes of the app: those in the release, and those that only existing instances have.
     pub fn all_of(ctx: &Context<'a>, goal: &Goal<'a>) -> Vec<Process<'a>> {
-        let mut all = Self::classify(ctx, goal);
+        let mut all = off_hours::with_test_instances(ctx, goal).unwrap_or_else(|| Self::classify(ctx, goal));
         shortfall::excuse(ctx, goal, &mut all);
         all
     }
 
     /// As [`Self::all_of`], with no instance excused.
     pub(super) fn classify(ctx: &Context<'a>, goal: &Goal<'a>) -> Vec<Process<'a>> {
+        Self::classify_with(ctx, goal, &BTreeSet::new())
+    }
+
+    /// As [`Self::classify`], with at least one instance of each process in `tried`.
+    pub(super) fn classify_with(
+        ctx: &Context<'a>,
+        goal: &Goal<'a>,
+        tried: &BTreeSet<&ProcessName>,
+    ) -> Vec<Process<'a>> {
         let mut all: BTreeMap<&ProcessName, Process<'a>> = BTreeMap::new();
         for name in goal.place.iter().flat_map(|release| release.spec.processes.keys()) {
-            all.insert(name, Process::empty(ctx, name, goal));
+            all.insert(name, Process::empty(ctx, name, goal, u32::from(tried.contains(name))));
         }
 
         let running = goal.app.deployment.and_then(|id| {
@@ -96,8 +105,9 @@ impl<'a> Process<'a> {
                 }
                 continue;
             }
-            let process =
-                all.entry(&instance.process).or_insert_with(|| Process::empty(ctx, &instance.process, goal));
+            let process = all
+                .entry(&instance.process)
+                .or_insert_with(|| Process::empty(ctx, &instance.process, goal, 0));
             process.sort_in(ctx, goal, instance);
         }
 
@@ -107,14 +117,14 @@ impl<'a> Process<'a> {
         all.into_values().collect()
     }
 
-    fn empty(ctx: &Context<'a>, name: &'a ProcessName, goal: &Goal<'a>) -> Self {
+    fn empty(ctx: &Context<'a>, name: &'a ProcessName, goal: &Goal<'a>, minimum: u32) -> Self {
         let spec = goal.place.and_then(|release| release.spec.processes.get(name));
         let count = |release: Option<&Release>| {
             let spec = release.and_then(|release| release.spec.processes.get(name));
             spec.map_or(0, |spec| extent::wanted_of(ctx.state, goal.app, name, spec, release))
         };
 
-        let all = count(goal.place);
+        let all = count(goal.place).max(minimum);
         let wanted = goal.part_of(name, all);
         let policy = goal.place.map(|release| &release.spec.deploy);
         let unavailable = policy.map_or(0, |p| p.max_unavailable.of_rounded_down(wanted));

@@ -118,7 +118,7 @@ impl ClusterState {
         scale: Option<u32>,
     ) -> Vec<&'a Mount> {
         let Some(process) = spec.processes.get(name) else { return Vec::new() };
-        if !has_several_instances(process, scale) || !has_http_route(spec, name) {
+        if !has_several_instances(process, scale) || !spec.has_http_route(name) {
             return Vec::new();
         }
 
@@ -170,11 +170,14 @@ pub(crate) fn setting_command(app: &AppKey, process: &ProcessName, key: &str, va
     format!("`{} app set -a {app} '{process}.{key}={}'`", program(app), value.replace('\'', r"'\''"))
 }
 
-/// A process named `web` has the default host even if it is a TCP service, but nobody sends requests there.
-fn has_http_route(spec: &AppSpec, name: &ProcessName) -> bool {
-    let is_tcp_service = spec.tcp.iter().any(|it| it.process == *name && it.target_port.is_none());
-    spec.routes.iter().any(|route| route.process == *name)
-        || (public_process(spec) == Some(name) && !is_tcp_service)
+impl AppSpec {
+    /// Whether the process gets HTTP requests. One named `web` has the default host even if it is a TCP service, but
+    /// nobody sends requests there.
+    pub fn has_http_route(&self, name: &ProcessName) -> bool {
+        let is_tcp_service = self.tcp.iter().any(|it| it.process == *name && it.target_port.is_none());
+        self.routes.iter().any(|route| route.process == *name)
+            || (public_process(self) == Some(name) && !is_tcp_service)
+    }
 }
 
 /// `instruction` tells how to give `volumes` a value.

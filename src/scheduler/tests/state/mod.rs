@@ -11,6 +11,7 @@ mod internal_names;
 mod kept_layers;
 mod kept_secrets;
 mod network_policy;
+mod off_hours;
 mod operations;
 mod outside;
 mod platforms;
