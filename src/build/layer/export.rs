@@ -55,6 +55,14 @@ pub(crate) fn write_tar(layer: &Path, output: &mut dyn Write) -> io::Result<()> 
         let name = path.strip_prefix(layer).expect("visited paths are below the root");
         let Some(file_name) = name.file_name() else { return Ok(()) };
 
+        if file_name.as_encoded_bytes().starts_with(b".wh.") && !is_whiteout(metadata) {
+            return Err(io::Error::other(format!(
+                "/{} cannot be part of an image, because a name that starts with .wh. deletes another file there: \
+                 rename it, or leave it out",
+                name.display()
+            )));
+        }
+
         let header = |kind| header(kind, metadata);
         if is_whiteout(metadata) {
             let mut marker = OsString::from(".wh.");
@@ -118,4 +126,19 @@ fn visit(root: &Path, mut visitor: impl FnMut(&Path, &Metadata) -> io::Result<()
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_that_would_become_a_whiteout_is_refused() {
+        let layer = tempfile::tempdir().unwrap();
+        fs::create_dir(layer.path().join("etc")).unwrap();
+        fs::write(layer.path().join("etc/.wh.passwd"), "notes").unwrap();
+
+        let error = write_tar(layer.path(), &mut Vec::new()).unwrap_err().to_string();
+        assert!(error.starts_with("/etc/.wh.passwd cannot be part of an image"), "{error}");
+    }
 }
