@@ -84,7 +84,16 @@ pub(in crate::public::workloads) fn pending_config_warning(
     state: &ClusterState,
     key: &AppKey,
 ) -> Option<String> {
-    let Ok(Next { current, .. }) = next(state, key, false) else { return None };
+    let Ok(Next { current, action: Action::Deploy { spec, .. }, .. }) = next(state, key, false) else {
+        return None;
+    };
+
+    // A container gets its databases' present URLs without a deploy.
+    let is_current =
+        |started: Release| started.spec.env == spec.env && started.spec.all_secrets() == spec.all_secrets();
+    if state.release_to_start(&current).is_some_and(is_current) {
+        return None;
+    }
     Some(format!(
         "warning: v{} starts with its old variables, because their changes wait for a deploy: see `nodectl config show -a {}`",
         current.number, key.app
