@@ -65,7 +65,7 @@ async fn deploy_requires_existing_secrets_and_pins_their_versions() {
 
     let noted = put(&world, set("db", b"hunter3", false)).await;
     assert_eq!((noted.version, &noted.apps[0].what), (2, &Some(What::Pending(true))));
-    let restart = v1::RestartRequest { target: "shop".into(), ..Default::default() };
+    let restart = v1::RestartRequest { target: "shop/web".into(), ..Default::default() };
     let notes = world.apps().restart(restart.clone()).await.expect("restarts").into_inner().notes;
     assert!(notes.iter().any(|note| note.contains("v1 keeps its own")), "{notes:?}");
     world.settle();
@@ -331,4 +331,19 @@ async fn list_of_fifty_thousand_secrets_fits_in_a_reply() {
     let mut client = client(&world).max_decoding_message_size(nodectl_proto::STATUS_BYTES_MAX);
     let reply = client.list(v1::ListSecretsRequest::default()).await.unwrap().into_inner();
     assert_eq!(reply.secrets.len(), 50_000);
+}
+
+#[tokio::test]
+async fn restart_of_an_app_takes_the_present_value_of_a_shared_secret() {
+    let world = World::new().await;
+    put(&world, set("db", b"hunter2", false)).await;
+    world.deployed(SHOP).await;
+    put(&world, set("db", b"hunter3", false)).await;
+
+    let restart = v1::RestartRequest { target: "shop".into(), ..Default::default() };
+    world.apps().restart(restart).await.expect("restarts");
+    world.settle();
+
+    assert_eq!(world.store.state().app(&key("shop")).unwrap().serving, Some(ReleaseNumber(2)));
+    assert_eq!(opened(&world, pinned(&world, 2)), b"hunter3");
 }

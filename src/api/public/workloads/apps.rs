@@ -260,6 +260,14 @@ impl v1::apps_server::Apps for Api {
         let is_restarted = |instance: &Instance| target::matches(&target, instance);
         let mut notes = self.replacement_notes(&self.store.view().state, &app, &is_restarted).await;
         notes.extend(reverted::find(&self.store.view().state, &app).map(|it| it.to_note()));
+        if target.process.is_none()
+            && let Some(note) = Box::pin(self.restart_with_present_secrets(&app)).await
+        {
+            notes.push(note);
+            let index = self.store.shared_view().state.index;
+            return Ok(Response::new(v1::ChangeReply { changed: true, index, notes }));
+        }
+
         let outdated = redeploy::outdated_secrets_warning(&self.store.view().state, &app);
         notes.extend(outdated.map(|text| format!("warning: {text}")));
         let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };

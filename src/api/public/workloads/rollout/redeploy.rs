@@ -100,7 +100,7 @@ pub(in crate::public::workloads) fn pending_config_warning(
     ))
 }
 
-/// A warning for an app whose secrets have changed since its release. A restart keeps the earlier values.
+/// A warning for an app whose secrets have changed since its release.
 pub(in crate::public::workloads) fn outdated_secrets_warning(
     state: &ClusterState,
     key: &AppKey,
@@ -178,6 +178,41 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
 }
 
 impl Api {
+    /// Restarts an app by rolling out its release with the present values of its secrets. Returns a note, or `None`
+    /// if an ordinary restart must do, which nothing here may block.
+    pub(in crate::public::workloads) async fn restart_with_present_secrets(
+        &self,
+        key: &AppKey,
+    ) -> Option<String> {
+        let state = self.store.view().state;
+        outdated_secrets_warning(&state, key)?;
+        let Next { current, mut action, .. } = self.checked_next(&state, key, false).ok()?;
+        let Action::Deploy { spec, .. } = &mut action else { return None };
+
+        // Other changes wait for their deploy, and values that a revert or a rollback has left behind stay there.
+        let has_other_changes =
+            spec.env != current.spec.env || !spec.secrets.keys().eq(current.spec.secrets.keys());
+        let were_tried =
+            state.releases_of(key).any(|release| release.spec.all_secrets() == spec.all_secrets());
+        // A trial would leave the present instances running until it is promoted.
+        if has_other_changes || were_tried || spec.deploy.strategy.tries_first() {
+            return None;
+        }
+        Arc::make_mut(spec).basis.as_mut()?.skips_command = true;
+
+        capacity::check_capacity(&state, key, &action, "").await.ok()?;
+        match self.propose_with_baselines(action).await {
+            Ok(Reply::Deployed { release, .. }) => Some(format!(
+                "the secrets of {key} have changed, so it restarts as v{release}, with their present values"
+            )),
+            Ok(_) => None,
+            Err(error) => {
+                tracing::warn!(%error, app = key.qualified(), "could not restart an app with its present secrets");
+                None
+            }
+        }
+    }
+
     /// Commits a change and the releases that it causes as one command, and returns the outcome for each app.
     /// `change` is already in `transaction`. After a conflict, it is applied again to the newest state.
     pub(crate) async fn commit_and_roll(
