@@ -328,6 +328,30 @@ fn rollout_watch_survives_node_restart() {
 }
 
 #[test]
+fn deploy_prints_three_notes_and_every_warning_unless_it_is_verbose() {
+    let texts = ["deploy: rolling", "web: count 1", "web: cpu 100m", "web: port 8080", "it may be slow"];
+    let finding = |text: &str| Finding { code: "defaults".into(), text: text.into(), ..Finding::default() };
+    let mut findings = texts.map(finding).to_vec();
+    findings[4].set_level(FindingLevel::Warning);
+    let mut notes = texts.map(str::to_owned).to_vec();
+    notes[4].insert_str(0, "warning: ");
+
+    let hint = "`--verbose` shows the other notes";
+    let short = format!("web: cpu 100m\nweb: port 8080\n{hint}\nwarning: it may be slow\n");
+    for (flags, expected) in [(&[][..], short), (&["--verbose"], notes.join("\n"))] {
+        let node = Node::start();
+        let plan =
+            PlanReply { findings: findings.clone(), notes: notes.clone(), reports_findings: true, ..plan() };
+        node.scripts.plan.answer(plan);
+        node.scripts.deploy.answer(DeployReply { notes: notes.clone(), ..reply() });
+
+        let run = node.run(&[&["deploy", "--image", "shop:1.4", "--detach"], flags].concat());
+
+        assert!(run.stderr.starts_with(&expected), "{}", run.stderr);
+    }
+}
+
+#[test]
 fn app_flag_overrides_the_manifest() {
     let node = node(vec![done()]);
     node.write("nodectl.toml", "app = \"shop\"\nimage = \"shop:1.4\"\n");

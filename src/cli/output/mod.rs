@@ -1,6 +1,7 @@
 //! Output formatting: aligned tables, JSON, colour on terminals, and notes on standard error.
 
 pub(super) mod escapes;
+pub(super) mod notices;
 pub(super) mod partial_file;
 pub(super) mod session;
 pub(super) mod states;
@@ -10,8 +11,10 @@ use crate::advice;
 use clap::{Args, ValueEnum};
 use nodectl_driver::child::Event;
 use nodectl_model::finding::{Finding, Level};
+use notices::{Budget, Notice};
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
+use std::sync::{Arc, Mutex};
 use unicode_width::UnicodeWidthStr;
 
 #[derive(Args, Debug, Clone, Copy, Default)]
@@ -107,6 +110,8 @@ pub struct Out {
     survives_reader: bool,
     /// Results are a user's text, in which [`advice`] changes nothing.
     is_verbatim: bool,
+    /// Set if the command prints only a few of its [`Notice`]s.
+    budget: Option<Arc<Mutex<Budget>>>,
 }
 
 impl Out {
@@ -120,6 +125,7 @@ impl Out {
             width,
             survives_reader: false,
             is_verbatim: false,
+            budget: None,
         }
     }
 
@@ -131,7 +137,21 @@ impl Out {
 
     /// The same output, for results with a user's text or an app's output. Commands in them get no options.
     pub fn verbatim(&self) -> Self {
-        Self { is_verbatim: true, ..*self }
+        Self { is_verbatim: true, ..self.clone() }
+    }
+
+    /// Makes [`Self::select_notices`] leave out all but a few. JSON has them all.
+    pub fn folding_notices(self) -> Self {
+        let budget = if self.is_json() { None } else { Some(Arc::default()) };
+        Self { budget, ..self }
+    }
+
+    /// The lines of `notices` that the command should print.
+    pub fn select_notices(&self, notices: Vec<Notice>) -> Vec<String> {
+        match &self.budget {
+            Some(budget) => budget.lock().expect("no panic while it is held").select(notices),
+            None => notices.into_iter().map(|notice| notice.text).collect(),
+        }
     }
 
     pub fn is_json(&self) -> bool {

@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::output::{Out, OutputArguments, Tone};
 use crate::target::parse_app;
 use crate::views;
-use clap::{Args, ValueHint};
+use clap::{ArgAction, Args, ValueHint};
 use nodectl_driver::{Answers, DryRun, Started};
 use nodectl_model::finding::{ConsentWay, code};
 use nodectl_proto::v1::{self, DeployRequest};
@@ -137,6 +137,9 @@ pub struct DeployArguments {
     /// Consent to only this finding of the plan: CODE:SUBJECT, or CODE for all subjects (repeatable)
     #[arg(long, value_name = "FINDING")]
     pub accept: Vec<String>,
+    /// Print every note, such as the defaults that apply
+    #[arg(long = "verbose", action = ArgAction::SetFalse)]
+    pub folds_notices: bool,
     #[command(flatten)]
     pub output: OutputArguments,
 }
@@ -146,6 +149,11 @@ impl DeployArguments {
     pub fn of_dir(dir: PathBuf) -> Self {
         let what = SourceArguments { dir: Some(dir), is_chosen: true, ..SourceArguments::default() };
         Self { what, force: true, yes: true, ..Self::default() }
+    }
+
+    pub(crate) fn out(&self) -> Out {
+        let out = Out::new(self.output).surviving_reader();
+        if self.folds_notices { out.folding_notices() } else { out }
     }
 
     pub(crate) fn answers(&self) -> Answers {
@@ -187,7 +195,7 @@ pub async fn run(
         return Box::pin(plan::run(args.into_plan(), client)).await.map(|()| ExitCode::SUCCESS);
     }
 
-    let out = Out::new(args.output).surviving_reader();
+    let out = args.out();
     args.what.build.deploy_environment.replace = args.answers().may_accept(code::REPLACED_ENVIRONMENT);
     args.what.answers = Some(Box::new(args.answers()));
     if args.server_dry_run.is_some() {

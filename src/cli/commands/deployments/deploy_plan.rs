@@ -1,8 +1,10 @@
 //! Prints the plan of a deploy.
 
 use crate::failure::Failure;
+use crate::output::notices::Notice;
 use crate::output::{Out, Tone, plain};
 use crate::views::{DeployLine, Plan};
+use nodectl_model::finding::{Finding, code};
 use nodectl_proto::v1::{PlanDifference, PlanReply};
 use std::io::{self, Write};
 
@@ -25,6 +27,28 @@ pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()>
     notes.iter().for_each(|note| out.note(note));
     out.line(headline(plan))?;
     show_differences(out, &plan.differences)
+}
+
+/// Ranks the notes about the source and about the defaults. The findings of all other rules are always printed.
+///
+/// Both kinds of notes go from the general to the specific, so the last of each is the one to keep.
+pub fn rank(plan: &PlanReply, notes: &[String]) -> Vec<Notice> {
+    // A server of 0.8 does not tell its defaults from its other notes.
+    if !plan.reports_findings {
+        return notes.iter().map(|note| Notice { text: note.clone(), rank: None }).collect();
+    }
+
+    let findings = plan.all_findings();
+    let of_defaults =
+        findings.iter().filter(|finding| finding.code == code::DEFAULTS && !finding.needs_attention());
+    let defaults: Vec<String> = of_defaults.rev().map(Finding::to_note).collect();
+    let of_source: Vec<&String> = notes.iter().rev().filter(|note| !plan.notes.contains(note)).collect();
+
+    let rank = |note: &String| {
+        let as_default = defaults.iter().position(|default| default == note).map(|position| 2 * position);
+        as_default.or_else(|| Some(2 * of_source.iter().position(|own| *own == note)? + 1))
+    };
+    notes.iter().map(|note| Notice { text: note.clone(), rank: rank(note) }).collect()
 }
 
 /// Asks a question on the terminal, after the name of the cluster that it concerns.

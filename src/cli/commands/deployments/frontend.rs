@@ -49,7 +49,9 @@ impl Frontend for Console {
             Event::Findings(findings) => {
                 findings.iter().for_each(|finding| say(Tone::Warn, &plain(&finding.to_note())));
             }
-            Event::Planned { plan, notes } => deploy_plan::show(out, plan, notes)?,
+            Event::Planned { plan, notes } => {
+                deploy_plan::show(out, plan, &out.select_notices(deploy_plan::rank(plan, notes)))?;
+            }
             Event::Started { reply, notes } => show_started(out, reply, notes, "deploying")?,
             Event::DryRun { dry_run, warnings } => {
                 for warning in warnings {

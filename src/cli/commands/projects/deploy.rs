@@ -45,7 +45,7 @@ pub async fn run(
     args: DeployArguments,
     client: Client,
 ) -> anyhow::Result<ExitCode> {
-    let out = Out::new(args.output).surviving_reader();
+    let out = args.out();
     let is_refused =
         source.translate(Target::Cluster(&Deployed::default()))?.keys.iter().any(|key| key.is_refused);
     if !is_refused && args.server_dry_run.is_none() {

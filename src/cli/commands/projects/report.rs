@@ -1,7 +1,8 @@
 //! Prints the differences between a Compose file and the apps that are made from it.
 
 use crate::failure::Failure;
-use crate::output::{Out, Tone, plain, say};
+use crate::output::notices::Notice;
+use crate::output::{Out, Tone, plain, say_note};
 use nodectl_model::manifest::ManifestError;
 use nodectl_project::compose::{KeyReport, Options, Outcome, Project, Target};
 use serde_json::json;
@@ -98,14 +99,16 @@ fn show_differences(out: &Out, project: &Project) {
     }
 
     groups.sort_by_key(|(outcome, _)| matches!(outcome, Outcome::Unsupported(_)));
+    let mut lines = Vec::new();
     for (outcome, keys) in groups {
-        let (tone, word, detail) = match outcome {
+        let (word, detail) = match outcome {
             Outcome::Kept | Outcome::Refused(_) => continue,
-            Outcome::Changed(detail) => (Tone::Dim, "changed", detail),
-            Outcome::Unsupported(detail) => (Tone::Warn, "warning: unsupported", detail),
+            Outcome::Changed(detail) => ("changed", detail),
+            Outcome::Unsupported(detail) => ("warning: unsupported", detail),
         };
-        say(tone, &plain(&format!("{word}: {}: {detail}", keys.join(", "))));
+        lines.push(plain(&format!("{word}: {}: {detail}", keys.join(", "))));
     }
+    out.select_notices(Notice::in_order(lines)).iter().for_each(|line| say_note(Tone::Dim, line));
 }
 
 #[cfg(test)]

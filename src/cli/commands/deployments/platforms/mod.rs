@@ -4,7 +4,8 @@
 pub(crate) mod deploy;
 
 use crate::failure::Failure;
-use crate::output::{Out, Tone, plain, say};
+use crate::output::notices::Notice;
+use crate::output::{Out, Tone, plain, say_note};
 use anyhow::Context;
 use nodectl_model::manifest::ManifestError;
 use nodectl_project::compose::Outcome;
@@ -134,7 +135,8 @@ fn secret_command(variable: &str, app: &str) -> String {
 
 fn show_differences(conversion: &Conversion, out: &Out) {
     if !out.is_json() {
-        differences(conversion).into_iter().for_each(|(tone, line)| say(tone, &line));
+        let lines = differences(conversion).into_iter().map(|(_, line)| line);
+        out.select_notices(Notice::in_order(lines)).iter().for_each(|line| say_note(Tone::Dim, line));
     }
 }
 

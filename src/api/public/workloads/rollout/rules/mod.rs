@@ -86,7 +86,7 @@ const RULES: &[Rule] = &[
     of_source("platform", WITH_SOURCE, safety::platform::check).with_image(),
     of_source("superseded", WITH_SOURCE, safety::superseded::check).with_image(),
     of_source("trial-mode", WITH_SOURCE, safety::trial::check).with_image(),
-    of_source("defaults", WITH_SOURCE, notices::defaults::check),
+    of_source(code::DEFAULTS, WITH_SOURCE, notices::defaults::check),
     of_source("image-volume", WITH_SOURCE, data::image_volumes::check).with_image(),
     of_source("preview-limit", WITH_SOURCE, safety::preview_limits::check),
     of_source("private-site-file", WITH_SOURCE, routes::site_files::check).with_image(),
