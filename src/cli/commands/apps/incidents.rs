@@ -9,9 +9,21 @@ use nodectl_proto::v1::{
     HistoryMark, Incident, IncidentLine, IncidentPath, IncidentsReply, IncidentsRequest, TimePeriod,
 };
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 /// The events that come before the log lines, so that the likeliest of both are within the first lines.
 const LEADING_EVENTS: usize = 2;
+
+/// The rows of each list that a short report has for its worst incident.
+const OF_WORST: Limits = Limits { events: 2, new_lines: 2, last_lines: 5, paths: 2 };
+const OF_OTHERS: Limits = Limits { events: 1, new_lines: 0, last_lines: 2, paths: 0 };
+
+struct Limits {
+    events: usize,
+    new_lines: usize,
+    last_lines: usize,
+    paths: usize,
+}
 
 /// An empty `target` stands for everything that the caller may see.
 pub async fn run(
@@ -20,6 +32,7 @@ pub async fn run(
     target: &str,
     since: At,
     until: Option<At>,
+    is_verbose: bool,
 ) -> anyhow::Result<()> {
     At::explain(Some(since), "--since", out);
     At::explain(until, "--until", out);
@@ -38,10 +51,39 @@ pub async fn run(
     let reply = HistoryClient::new(client.channel().await?).incidents(request(message)).await;
     let reply = reply.map_err(from_status)?.into_inner();
 
-    if out.is_json() { out.json(&to_json(app, &reply)) } else { print(out, app, &reply) }
+    if out.is_json() { out.json(&to_json(app, &reply)) } else { print(out, app, &reply, is_verbose) }
 }
 
-fn print(out: &Out, app: &str, reply: &IncidentsReply) -> anyhow::Result<()> {
+/// Keeps the main details of the worst incident, and the likeliest event and last lines of each other one. A further event or a
+/// warning that several incidents share is kept once.
+fn shorten(incidents: &[Incident]) -> Vec<Incident> {
+    let worst = (0..incidents.len()).max_by_key(|at| incidents[*at].errors + incidents[*at].slow_requests);
+    let leading: BTreeSet<_> = incidents
+        .iter()
+        .filter_map(|incident| incident.coincided.first())
+        .map(|it| (it.at_ms, &it.message))
+        .collect();
+
+    let mut warnings = BTreeSet::new();
+    let mut shortened = Vec::new();
+    for (at, incident) in incidents.iter().enumerate() {
+        let limits = if Some(at) == worst { OF_WORST } else { OF_OTHERS };
+        let further =
+            incident.coincided.iter().skip(1).filter(|it| !leading.contains(&(it.at_ms, &it.message)));
+        let events = incident.coincided.first().into_iter().chain(further);
+
+        let mut short = incident.clone();
+        short.coincided = events.take(limits.events).cloned().collect();
+        short.new_lines.truncate(limits.new_lines);
+        short.last_lines.drain(..incident.last_lines.len().saturating_sub(limits.last_lines));
+        short.paths.truncate(limits.paths);
+        short.warnings.retain(|warning| warnings.insert(warning.clone()));
+        shortened.push(short);
+    }
+    shortened
+}
+
+fn print(out: &Out, app: &str, reply: &IncidentsReply, is_verbose: bool) -> anyhow::Result<()> {
     let incidents = match reply.incidents.len() + reply.omitted as usize {
         0 if reply.warnings.is_empty() => "no incidents".to_owned(),
         0 => "no incidents in the records that could be read".to_owned(),
@@ -68,13 +110,17 @@ fn print(out: &Out, app: &str, reply: &IncidentsReply) -> anyhow::Result<()> {
         out.line(format!("no server recorded metrics from {}", describe_period(*period)))?;
     }
 
-    for incident in &reply.incidents {
+    let shown = if is_verbose { reply.incidents.clone() } else { shorten(&reply.incidents) };
+    for incident in &shown {
         print_incident(out, incident, app.is_empty())?;
     }
     if !reply.incidents.is_empty() && !reply.clients.is_empty() {
         out.line("")?;
     }
     reply.clients.iter().try_for_each(|line| out.prose(plain(line), 2))?;
+    if shown != reply.incidents {
+        out.note("`--verbose` shows all details");
+    }
     let last = reply.incidents.iter().rfind(|incident| !app.is_empty() && !incident.paths.is_empty());
     if let Some(period) = last.and_then(|incident| incident.period) {
         let since = units::rfc3339(period.from_ms);
@@ -109,7 +155,10 @@ fn print_incident(out: &Out, incident: &Incident, names_subject: bool) -> anyhow
     let events = &incident.coincided;
     let (leading, others) =
         events.split_at(if has_quotes { events.len().min(LEADING_EVENTS) } else { events.len() });
-    print_list(out, "coincided, likeliest first", describe_marks(leading, period))?;
+    match describe_marks(leading, period).as_slice() {
+        [only] => out.verbatim().line(format!("  coincided: {}", plain(only)))?,
+        several => print_list(out, "coincided, likeliest first", several.to_vec())?,
+    }
     print_list(out, "new in the logs, the first of each pattern", describe_lines(&incident.new_lines))?;
     print_list(out, &format!("last lines of {}", incident.last_lines_of), incident.last_lines.clone())?;
     print_list(out, "also coincided", describe_marks(others, period))?;
@@ -244,4 +293,39 @@ fn incident_to_json(incident: &Incident) -> Value {
 
 fn period_to_json(period: TimePeriod) -> Value {
     json!({"from": units::rfc3339(period.from_ms), "until": units::rfc3339(period.until_ms)})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn incident(errors: u64, events: &[&str]) -> Incident {
+        let mark = |message: &&str| HistoryMark { message: (*message).to_owned(), ..HistoryMark::default() };
+        Incident {
+            errors,
+            coincided: events.iter().map(mark).collect(),
+            last_lines: (1..=10).map(|number| number.to_string()).collect(),
+            paths: vec![IncidentPath::default(); 5],
+            warnings: vec!["a node is down".into()],
+            ..Incident::default()
+        }
+    }
+
+    #[test]
+    fn short_report_details_the_worst_incident_and_repeats_nothing() {
+        let incidents = [
+            incident(3, &["deploy failed", "backup"]),
+            incident(90, &["prices is slow", "deploy failed", "traffic", "backup"]),
+            incident(1, &["crash", "deploy failed"]),
+        ];
+        let short = shorten(&incidents);
+
+        let events = |at: usize| Vec::from_iter(short[at].coincided.iter().map(|mark| mark.message.as_str()));
+        assert_eq!(events(0), ["deploy failed"]);
+        assert_eq!(events(1), ["prices is slow", "traffic"]);
+        assert_eq!(events(2), ["crash"]);
+        assert_eq!(short[1].last_lines, ["6", "7", "8", "9", "10"]);
+        assert_eq!(Vec::from_iter(short.iter().map(|it| it.paths.len())), [0, 2, 0]);
+        assert_eq!(Vec::from_iter(short.iter().map(|it| it.warnings.len())), [1, 0, 0]);
+    }
 }

@@ -32,6 +32,9 @@ pub struct WhyArguments {
     /// With --since, cover all apps [default: without an app or ./nodectl.toml]
     #[arg(long, requires = "since", conflicts_with_all = ["thing", "app"])]
     pub all: bool,
+    /// With --since, show all details of every incident
+    #[arg(long, requires = "since")]
+    pub verbose: bool,
     /// Read the node's local state, which may be stale, without contacting the leader
     #[arg(long)]
     pub stale: bool,
@@ -49,7 +52,7 @@ pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
             if let Some(since) = args.since
                 && (args.all || target::choose_optional(&named)?.is_none())
             {
-                return super::incidents::run(&out, &client, "", since, args.until).await;
+                return super::incidents::run(&out, &client, "", since, args.until, args.verbose).await;
             }
 
             let chosen = target::choose(&named)?;
@@ -61,7 +64,7 @@ pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
     };
 
     if let Some(since) = args.since {
-        return super::incidents::run(&out, &client, &thing, since, args.until).await;
+        return super::incidents::run(&out, &client, &thing, since, args.until, args.verbose).await;
     }
 
     out.note_age(args.stale);

@@ -93,7 +93,7 @@ fn six_incidents_are_reported_after_a_reboot_and_a_quiet_app_has_none() {
         host.ok("backups set --store store");
         host.wait_for("backups run saved/data", "paused");
         stage("saved", "wait", ["slow", "backup-pause", "paused"]);
-        host.wait_for("why saved --since 1h", "GET /cgi-bin/work");
+        host.wait_for("why saved --since 1h --verbose", "GET /cgi-bin/work");
         assert_contains(&host.ok("why quiet --since 1h"), "no incidents");
 
         let host = reboot(lab, host);
@@ -153,7 +153,7 @@ fn history_follows_a_rename_and_a_later_app_of_the_name_has_none() {
         assert_eq!(request["path"], "/cgi-bin/work?fail=*&token=*&*");
         assert_eq!(request["release"], 1);
         assert!(request["instance"].is_u64() && request["response_ms"].is_f64(), "{request}");
-        assert_contains(&host.ok("why store --since 1h"), "GET /cgi-bin/work: 1 failed");
+        assert_contains(&host.ok("why store --since 1h --verbose"), "GET /cgi-bin/work: 1 failed");
         assert_eq!(host.ok("events store --since 1h").matches(" deployed ").count(), 1);
         assert!(!host.ok(&format!("events store --since {}", Timestamp::now())).contains(" deployed "));
 
@@ -177,7 +177,7 @@ fn power_cut_of_the_only_server_is_an_incident() {
 
         let mut host = lab.boot(1);
         host.start("node run");
-        host.wait_for("why shop --since 1h", "power cut");
+        host.wait_for("why shop --since 1h --verbose", "power cut");
     });
 }
 
@@ -194,8 +194,8 @@ fn power_cut_is_an_incident_when_servers_start_before_they_know_the_time() {
         // Unlike a single server, two need an election before they compare their clocks.
         let mut hosts = [lab.boot(1), lab.boot(2)];
         hosts.iter_mut().for_each(|host| host.spawn("node run"));
-        hosts[0].wait_for("why shop --since 1h", "power cut");
-        let report = hosts[0].ok("why shop --since 1h");
+        hosts[0].wait_for("why shop --since 1h --verbose", "power cut");
+        let report = hosts[0].ok("why shop --since 1h --verbose");
         let (_, length) = report.split_once("down for up to ").unwrap();
         let seconds: f64 = length.split(' ').next().unwrap().parse().unwrap();
         assert!(seconds >= 10.0, "{report}");
@@ -210,7 +210,7 @@ fn new_server_answers_for_the_time_before_it_joined() {
         provoke(&first, "shop", "fail", 1);
 
         let second = lab.join(2, &first, "");
-        second.wait_for("why shop --since 1h", "GET /cgi-bin/work: 1 failed");
+        second.wait_for("why shop --since 1h --verbose", "GET /cgi-bin/work: 1 failed");
     });
 }
 
@@ -227,7 +227,7 @@ fn stopped_dependency_and_failed_job_are_found_without_naming_an_app() {
         host.ok("job run -a mail send --detach");
         host.ok("app stop prices");
         provoke(&host, "shop", "fail", 1);
-        host.wait_for("why --all --since 1h", "send: run 1 failed");
+        host.wait_for("why --all --since 1h --verbose", "send: run 1 failed");
 
         let report = host.json("why --all --since 1h");
         let of =
@@ -253,7 +253,7 @@ fn error_in_the_middle_of_a_flood_is_quoted() {
         flood();
         (0..60).for_each(|_| get("shop", "/cgi-bin/work?fail"));
         flood();
-        host.wait_for("why shop --since 1h", "shop ERROR: no price for item");
+        host.wait_for("why shop --since 1h --verbose", "shop ERROR: no price for item");
     });
 }
 
