@@ -23,7 +23,9 @@ fn controls_are_in_effect_at_once_and_restart_nothing() {
             assert!(response.status == 503 && response.body_text().contains("Later"));
         }
         assert!(run("status shop").contains("running, in maintenance"));
-        assert!(run("why shop").contains("nodectl ingress block add 127.0.0.1 --for 1h -a shop"));
+        let explanation = run("why shop");
+        assert!(explanation.contains("requests: 127.0.0.1 ("), "{explanation}");
+        assert!(!explanation.contains("block add"), "maintenance explains the 503s: {explanation}");
         run("app maintenance on -a shop --allow 127.0.0.0/8");
         assert_eq!(status("shop.localhost"), 200);
 

@@ -24,6 +24,15 @@ const REQUESTS_MIN: usize = 20;
 const CLIENTS_SHOWN: usize = 3;
 /// So many browsers behind one private address suggest a load balancer that forwards TCP.
 const SHARED_ADDRESS_AGENTS: usize = 5;
+/// Requests a second. Fewer are no flood, whatever their share.
+const FLOOD_RATE_MIN: u64 = 10;
+/// The share of failed or slow requests that makes an incident.
+const BAD_PERCENT_MIN: usize = 10;
+const SLOW_MS: f64 = 1000.0;
+/// A flood takes some time to fill an app's queues. A load that the app has served for longer is not the cause.
+const BUILD_UP_MS: u64 = 10_000;
+/// Half a minute of the slowest flood.
+const SERVED_BEFORE_MIN: usize = 300;
 
 /// The fields of an access log entry.
 #[derive(serde::Deserialize)]
@@ -34,6 +43,16 @@ struct Visit {
     status: u16,
     /// `None` if the proxy answered by itself.
     release: Option<u64>,
+    /// The time until the response began, or 0 for a long poll.
+    wait_ms: Option<f64>,
+    #[serde(skip)]
+    at_ms: u64,
+}
+
+impl Visit {
+    fn is_bad(&self) -> bool {
+        self.status >= 500 || self.status == 429 || self.wait_ms.is_some_and(|ms| ms >= SLOW_MS)
+    }
 }
 
 #[derive(Default)]
@@ -50,15 +69,18 @@ struct Context<'a> {
     trusted: Vec<Network>,
     /// Only administrators may read and set the trusted proxies.
     is_administrator: bool,
+    has_other_cause: bool,
 }
 
 impl Api {
     /// Empty unless the app, or its `process`, has a busy client or refuses most requests.
+    /// `has_other_cause`: the caller knows of another reason for bad requests, such as a database that is down.
     pub(crate) async fn explain_clients(
         &self,
         state: &ClusterState,
         app: &App,
         process: Option<&ProcessName>,
+        has_other_cause: bool,
     ) -> Vec<String> {
         let now_ms = self.store.now().unix_ms;
         let since_ms = now_ms.saturating_sub(PERIOD_MINUTES * 60_000).max(app.created_at.unix_ms);
@@ -78,8 +100,9 @@ impl Api {
             app: &app.key,
             trusted: trusted_proxies(state),
             is_administrator: auth::is_administrator(),
+            has_other_cause: has_other_cause || !super::maintenance::describe(state, app).is_empty(),
         };
-        refusals.into_iter().chain(describe(visits, &context)).collect()
+        refusals.into_iter().chain(describe(&visits, &context)).collect()
     }
 
     async fn recent_visits(&self, state: &ClusterState, query: v1::NodeAccessLogRequest) -> Vec<Visit> {
@@ -91,7 +114,11 @@ impl Api {
         }
 
         let entries = join_all(calls).await.into_iter().flatten().flatten().flat_map(|reply| reply.entries);
-        entries.filter_map(|entry| serde_json::from_str(&entry.json).ok()).collect()
+        let parse = |entry: v1::AccessLogEntry| {
+            let visit: Visit = serde_json::from_str(&entry.json).ok()?;
+            Some(Visit { at_ms: entry.at_unix_nanos / 1_000_000, ..visit })
+        };
+        entries.filter_map(parse).collect()
     }
 }
 
@@ -112,13 +139,13 @@ fn describe_refusals(of_blocked: &[Visit], of_others: &[Visit], app: &AppKey) ->
     Some(format!("{count} of the last {total} requests got 403 from {cause}"))
 }
 
-fn describe(visits: Vec<Visit>, context: &Context<'_>) -> Vec<String> {
+fn describe(visits: &[Visit], context: &Context<'_>) -> Vec<String> {
     let mut clients = BTreeMap::<IpAddr, Client>::new();
-    for visit in visits.into_iter().filter(|visit| visit.peer.as_deref() != Some("container")) {
+    for visit in visits.iter().filter(|visit| visit.peer.as_deref() != Some("container")) {
         let client = clients.entry(visit.client).or_default();
         client.requests += 1;
         client.forwarded += usize::from(visit.peer.as_deref() == Some("untrusted_proxy"));
-        client.user_agents.extend(visit.user_agent);
+        client.user_agents.extend(visit.user_agent.clone());
     }
     let total: usize = clients.values().map(|client| client.requests).sum();
 
@@ -131,15 +158,35 @@ fn describe(visits: Vec<Visit>, context: &Context<'_>) -> Vec<String> {
 
     let share = |(address, client): &(IpAddr, Client)| format!("{address} ({})", client.requests);
     let shown: Vec<String> = ranked.iter().take(CLIENTS_SHOWN).map(share).collect();
-    vec![
-        format!("busiest clients in the last {total} requests: {}", shown.join(", ")),
-        advise(*address, busiest, context),
-    ]
+    let mut lines = vec![format!("busiest clients in the last {total} requests: {}", shown.join(", "))];
+    let is_cause = !context.has_other_cause && explains_incident(*address, visits);
+    lines.extend(advise(*address, busiest, is_cause, context));
+    lines
 }
 
-fn advise(address: IpAddr, client: &Client, context: &Context<'_>) -> String {
+/// Whether many requests are bad, and that began with a flood from this client that makes up most of them.
+fn explains_incident(address: IpAddr, visits: &[Visit]) -> bool {
+    let bad_ms: Vec<u64> = visits.iter().filter(|visit| visit.is_bad()).map(|visit| visit.at_ms).collect();
+    let (Some(first_ms), Some(last_ms)) = (bad_ms.iter().min(), bad_ms.iter().max()) else { return false };
+    if bad_ms.len() * 100 < visits.len() * BAD_PERCENT_MIN {
+        return false;
+    }
+
+    let is_own = |visit: &&Visit| visit.client == address;
+    let meanwhile = || visits.iter().filter(|visit| (*first_ms..=*last_ms).contains(&visit.at_ms));
+    let own = meanwhile().filter(is_own).count();
+    let is_flood = own >= REQUESTS_MIN && own as u64 * 1000 >= FLOOD_RATE_MIN * (last_ms - first_ms);
+    let served_before =
+        visits.iter().filter(is_own).filter(|visit| visit.at_ms + BUILD_UP_MS < *first_ms).count();
+    is_flood && own * 2 > meanwhile().count() && served_before < SERVED_BEFORE_MIN
+}
+
+/// Advises a block only if the client `is_cause` of an incident.
+fn advise(address: IpAddr, client: &Client, is_cause: bool, context: &Context<'_>) -> Option<String> {
     if context.trusted.iter().any(|network| network.contains(address)) {
-        return format!("{address} is a trusted proxy that names no clients: have it send X-Forwarded-For");
+        return Some(format!(
+            "{address} is a trusted proxy that names no clients: have it send X-Forwarded-For"
+        ));
     }
 
     let block = format!("`nodectl ingress block add {address} --for 1h -a {}`", context.app);
@@ -152,7 +199,7 @@ fn advise(address: IpAddr, client: &Client, context: &Context<'_>) -> String {
     };
 
     let forwards = client.forwarded * 2 > client.requests;
-    match (is_private(address), forwards) {
+    let advice = match (is_private(address), forwards) {
         (true, true) => {
             format!("{address} looks like a load balancer, since it forwards for other clients: {trust}")
         }
@@ -161,12 +208,17 @@ fn advise(address: IpAddr, client: &Client, context: &Context<'_>) -> String {
              X-Forwarded-For or the PROXY protocol"
         ),
         // Any client can send these headers, and a trusted one could then evade every block.
-        (false, true) => format!(
-            "{address} claims to forward for other clients: if it is your own load balancer or CDN, {trust}; \
-             otherwise block it with {block}"
-        ),
-        (_, false) => format!("if {address} is abusive, block it with {block}"),
-    }
+        (false, true) => {
+            let otherwise =
+                if is_cause { format!("; otherwise block it with {block}") } else { String::new() };
+            format!(
+                "{address} claims to forward for other clients: if it is your own load balancer or CDN, {trust}{otherwise}"
+            )
+        }
+        (_, false) if is_cause => format!("if {address} is abusive, block it with {block}"),
+        (_, false) => return None,
+    };
+    Some(advice)
 }
 
 #[cfg(test)]
@@ -174,7 +226,7 @@ mod tests {
     use super::*;
     use nodectl_model::ids::{AppName, TenantName};
 
-    /// Each row is a count, an address, a kind of peer and a number of user agents.
+    /// Each row is a count, an address, a kind of peer and a number of user agents. All requests fail, at once.
     fn lines(rows: &[(usize, &str, Option<&str>, usize)], is_administrator: bool) -> Vec<String> {
         let mut visits = Vec::new();
         for (count, address, peer, agents) in rows {
@@ -182,13 +234,42 @@ mod tests {
                 client: address.parse().unwrap(),
                 user_agent: Some(format!("agent {}", number % agents)),
                 peer: peer.map(str::to_owned),
-                status: 200,
+                status: 503,
                 release: Some(1),
+                wait_ms: None,
+                at_ms: 0,
             }));
         }
         let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
         let trusted = vec!["10.9.0.0/16".parse().unwrap()];
-        describe(visits, &Context { app: &app, trusted, is_administrator })
+        describe(&visits, &Context { app: &app, trusted, is_administrator, has_other_cause: false })
+    }
+
+    /// Each period has a length in seconds, a number of requests a second, and their status.
+    fn advises_block(periods: &[(u64, u64, u16)], has_other_cause: bool) -> bool {
+        let mut visits = Vec::new();
+        let mut at_ms = 0;
+        for (seconds, rate, status) in periods {
+            let json = format!(r#"{{"client": "203.0.113.7", "status": {status}}}"#);
+            for _ in 0..seconds * rate {
+                at_ms += 1000 / rate;
+                let visit: Visit = serde_json::from_str(&json).unwrap();
+                visits.push(Visit { at_ms, ..visit });
+            }
+        }
+        let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
+        let context = Context { app: &app, trusted: Vec::new(), is_administrator: true, has_other_cause };
+        describe(&visits, &context).concat().contains("block add")
+    }
+
+    #[test]
+    fn a_block_is_advised_only_if_the_load_explains_an_incident() {
+        let flood = [(60, 1, 200), (5, 50, 200), (10, 50, 503)];
+        assert!(advises_block(&flood, false));
+        assert!(!advises_block(&flood, true), "a dependency is down");
+        assert!(!advises_block(&[(10, 50, 200)], false), "there is no incident");
+        assert!(!advises_block(&[(60, 2, 200), (60, 2, 502)], false), "the load is small");
+        assert!(!advises_block(&[(60, 20, 200), (20, 20, 502)], false), "the app served this load before");
     }
 
     #[test]
@@ -196,11 +277,16 @@ mod tests {
         let rows =
             [(5, "192.0.2.1", None, 1), (40, "203.0.113.7", None, 9), (90, "10.1.0.2", Some("container"), 1)];
         assert_eq!(
-            lines(&rows, true),
+            lines(&rows[..2], true),
             [
                 "busiest clients in the last 45 requests: 203.0.113.7 (40), 192.0.2.1 (5)",
                 "if 203.0.113.7 is abusive, block it with `nodectl ingress block add 203.0.113.7 --for 1h -a shop`"
             ]
+        );
+        // Another app sends most of the load.
+        assert_eq!(
+            lines(&rows, true),
+            ["busiest clients in the last 45 requests: 203.0.113.7 (40), 192.0.2.1 (5)"]
         );
         assert!(lines(&[(19, "203.0.113.7", None, 1)], true).is_empty());
     }

@@ -34,6 +34,8 @@ const SEARCH_MARGIN_MS: u64 = 3000;
 const PEER_REQUESTS: u32 = 500;
 /// More apps are read at the coarse resolution, which has a twentieth of the points.
 const FINE_APPS_MAX: usize = 50;
+/// The kinds of events that explain an incident better than the load of a client does.
+const OTHER_CAUSES: [&str; 5] = ["database", "dependency", "deploy", "node-lost", "setting"];
 
 /// The incidents of an app, a node or another part of the cluster, before any search of requests.
 struct Report {
@@ -124,7 +126,9 @@ impl Api {
         }
         if let Some(app) = only.filter(|_| !request.brief && request.until_ms.is_none()) {
             reply.maintenance = crate::public::controls::maintenance::describe(&state, app);
-            reply.clients = Box::pin(self.explain_clients(&state, app, None)).await;
+            let likeliest = incidents.last().and_then(|(incident, _)| incident.coincided.first());
+            let has_other_cause = likeliest.is_some_and(|mark| OTHER_CAUSES.contains(&mark.kind.as_str()));
+            reply.clients = Box::pin(self.explain_clients(&state, app, None, has_other_cause)).await;
         }
         reply.incidents = incidents.into_iter().map(|(incident, _)| incident).collect();
         Ok(reply)

@@ -25,6 +25,7 @@ use nodectl_scheduler::explain::Subject;
 use nodectl_scheduler::split;
 use std::time::Duration;
 
+pub(super) const DEPENDENCY_DOWN: &str = "dependency-down";
 pub(super) const INSTANCE_FAILING: &str = "instance-failing";
 pub(super) const OPERATION: &str = "operation";
 pub(super) const UNPLACED: &str = "unplaced";
@@ -40,7 +41,7 @@ const CHECKS: &[Check] = &[
     of_every_app(UNPLACED, readiness::unplaced).summarizing(),
     of_every_app("ingress", ingress),
     // A list has a row for the dependency itself.
-    of_one_app("dependency-down", |it| dependencies::check(it.state, it.app)),
+    of_one_app(DEPENDENCY_DOWN, |it| dependencies::check(it.state, it.app)),
     of_every_app("local-backups", |it| it.warn(it.state.same_machine_warning(&it.app.key))),
     of_one_app("private-site-file", |it| it.warn(it.inspection.site_files.clone())),
     of_one_app("published-project", |it| it.warn(it.inspection.published_project.clone())),

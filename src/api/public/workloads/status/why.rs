@@ -1,14 +1,16 @@
 //! `why`: every finding about an app, a process, an instance or a node. Start at [`Api::explain`].
 
-use super::checks::{self, Case, INSTANCE_FAILING, Inspection, OPERATION, Reader, UNPLACED};
+use super::checks::{self, Case, DEPENDENCY_DOWN, INSTANCE_FAILING, Inspection, OPERATION, Reader, UNPLACED};
 use super::findings::{FAILING_REQUESTS, Findings, REJECTED_REQUESTS};
 use crate::public::cluster::{conditions, nodes};
 use crate::public::workloads::target;
 use crate::public::{alerts, backups, failover, jobs, operations, tenants};
 use crate::{Api, Fault, View, auth};
+use nodectl_controller::alert::DATABASE_LOCKED;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{DEPLOY_FAILED, TOO_FEW_REPLICAS};
 use nodectl_model::app::{App, Deployment, DeploymentStatus};
+use nodectl_model::cluster::condition::Kind;
 use nodectl_model::finding::{Finding, Level};
 use nodectl_model::ids::{AppKey, InstanceId, ProcessKey, TenantName};
 use nodectl_model::instance::{Desired, Phase};
@@ -17,6 +19,9 @@ use nodectl_model::syntax::target::Target;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
 use nodectl_scheduler::explain::{Finding as Fact, Standing, Subject, scheduling, why};
+
+/// The findings that explain bad requests better than the load of a client does.
+const OTHER_CAUSES: [&str; 3] = [DEPENDENCY_DOWN, DATABASE_LOCKED, Kind::NodeDown.as_str()];
 
 impl Api {
     /// First what fails, then the state of the subject, and last the risks that need action.
@@ -59,7 +64,9 @@ impl Api {
         findings.extend(conditions::explain(state, &subject, self.store.now()));
         findings.extend(risks);
         if let Some(app) = app {
-            let clients = Box::pin(self.explain_clients(state, app, process)).await;
+            let has_other_cause =
+                findings.iter().any(|finding| OTHER_CAUSES.contains(&finding.code.as_str()));
+            let clients = Box::pin(self.explain_clients(state, app, process, has_other_cause)).await;
             findings
                 .extend(clients.into_iter().map(|text| Finding::note(&app.key, text).with_code("clients")));
         }
