@@ -9,6 +9,7 @@ pub mod counted;
 pub mod direct;
 pub mod exposure;
 pub mod forward_auth;
+pub mod grpc;
 pub mod instances;
 pub mod internal;
 pub mod matcher;

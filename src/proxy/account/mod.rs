@@ -3,10 +3,11 @@
 //! A [`Ledger`] has the counters of a service, as its clients saw it, or those of one release's attempts. A request
 //! opens an [`Entry`] when it arrives, and closes it with its outcome. `stopwatch.rs` measures the time for which the
 //! app kept it waiting, `long_polls.rs` recognizes requests that are meant to wait, and `report.rs` takes the
-//! counters to the node.
+//! counters to the node. `response.rs` decides as which status an app's response counts.
 
 mod long_polls;
 pub mod report;
+pub mod response;
 mod stopwatch;
 #[cfg(test)]
 mod tests;
@@ -154,6 +155,15 @@ impl Ledger {
 }
 
 impl Entry {
+    /// Records that the response has begun, although its status is still open. Returns the entry's ledger.
+    fn end_wait(&mut self) -> Option<Rc<Ledger>> {
+        let open = self.0.as_mut()?;
+        if let Some(began) = open.waiting_since.take() {
+            open.ledger.waiting.end(began, second());
+        }
+        Some(Rc::clone(&open.ledger))
+    }
+
     /// Records the head of the app's response.
     pub fn answered(mut self, status: StatusCode, now: Instant) {
         let Some(open) = self.0.take() else { return };

@@ -1,14 +1,14 @@
 //! Concrete body types for proxied requests and responses. Frames are handed on one at a time, so
 //! that each side's flow control reaches the other, unless the route buffers them (`buffer/`).
 
+pub use super::active::Active;
 use super::buffer::response::ReadAhead;
-use super::guard::Watched;
 use super::headers;
 use super::received::{Received, poll_http2};
 use crate::account::ClientDelay;
+use crate::account::response::OpenCall;
 use crate::hop::{Raw, Stream};
 use crate::long_responses::Progress;
-use crate::routing::access_log::{Outcome, Pending};
 use crate::routing::compress::Gzip;
 use crate::routing::forward_auth;
 use crate::stats::{ServiceCounters, count};
@@ -21,11 +21,11 @@ use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use nodectl_base::errors;
+use nodectl_model::routes::grpc;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 /// Bytes of a request body buffered for a retry. A hop's owner reads nothing before its gate admits the
@@ -351,42 +351,6 @@ impl Body for Outgoing {
     }
 }
 
-/// A request in flight, counted until the last byte of its response has been forwarded.
-#[derive(Debug)]
-pub struct Active {
-    watched: Arc<Watched>,
-    counters: Option<Rc<ServiceCounters>>,
-    pub log: Option<Pending>,
-}
-
-impl Active {
-    pub fn new(watched: Arc<Watched>) -> Self {
-        Self { watched, counters: None, log: None }
-    }
-
-    /// Updates the request's access log record, if it has one.
-    pub fn record(&mut self, update: impl FnOnce(&mut Outcome)) {
-        if let Some(log) = &mut self.log {
-            update(log.outcome());
-        }
-    }
-
-    /// Counts the request as in flight for this service.
-    pub fn belongs_to(&mut self, counters: &Rc<ServiceCounters>) {
-        count(&counters.in_flight, 1);
-        self.counters = Some(Rc::clone(counters));
-    }
-}
-
-impl Drop for Active {
-    fn drop(&mut self) {
-        self.watched.request_ends();
-        if let Some(counters) = &self.counters {
-            counters.in_flight.set(counters.in_flight.get().saturating_sub(1));
-        }
-    }
-}
-
 /// A backend's response body, with the connection or stream that carries it.
 #[derive(Debug)]
 pub enum Source {
@@ -444,21 +408,33 @@ pub struct Download {
     source: Option<(Source, Lease)>,
     progress: Progress,
     counters: Rc<ServiceCounters>,
-    active: Active,
+    pub call: Option<Box<OpenCall>>,
+    pub active: Active,
 }
 
 impl Download {
     pub fn new(source: Source, lease: Lease, counters: Rc<ServiceCounters>, active: Active) -> Self {
-        Self { source: Some((source, lease)), progress: Progress::begin(), counters, active }
+        Self { source: Some((source, lease)), progress: Progress::begin(), counters, call: None, active }
     }
 
     pub fn record_error(&mut self, error: &dyn std::error::Error) {
         self.active
             .record(|outcome| outcome.cause = Some(format!("incomplete response: {}", errors::chain(error))));
+        self.end_call(None);
+    }
+
+    fn end_call(&mut self, trailers: Option<&HeaderMap>) {
+        if let Some(mut call) = self.call.take() {
+            let is_leaving = self.source.as_ref().is_some_and(|(_, lease)| lease.backend().is_leaving());
+            call.end(trailers.and_then(grpc::Status::of), is_leaving, &mut self.active);
+        }
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
         let Some((source, lease)) = &mut self.source else { return Poll::Ready(None) };
+        if let Some(call) = &mut self.call {
+            call.poll_established(cx);
+        }
         let polled =
             if lease.must_end(cx) { Some(Err(Cut::Stopping)) } else { ready!(source.poll_frame(cx)) };
         let frame = match polled {
@@ -471,14 +447,22 @@ impl Download {
                 return Poll::Ready(Some(Err(error)));
             }
             None => {
+                self.end_call(None);
                 self.finish();
                 return Poll::Ready(None);
             }
         };
 
-        let Some(data) = frame.data_ref() else { return Poll::Ready(Some(Ok(passed(frame)))) };
+        let Some(data) = frame.data_ref() else {
+            self.end_call(frame.trailers_ref());
+            return Poll::Ready(Some(Ok(passed(frame))));
+        };
         count(&self.counters.bytes_out, data.len() as u64);
         self.active.record(|outcome| outcome.bytes += data.len() as u64);
+        // hyper does not poll a body again after its last frame.
+        if self.call.is_some() && self.source().is_some_and(Source::is_end_stream) {
+            self.end_call(None);
+        }
         Poll::Ready(Some(Ok(frame)))
     }
 

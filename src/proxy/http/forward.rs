@@ -10,6 +10,8 @@ use super::host::Host;
 use super::pages::{self, Problem};
 use super::received::Received;
 use super::{buffer, location, spelling, tunnel};
+use crate::account::Entry;
+use crate::account::response::Answered;
 use crate::edge::on_demand;
 use crate::inside::Entered;
 use crate::outside::{redirect, share};
@@ -417,8 +419,13 @@ impl Call<'_> {
             (Err(_), Some(upload)) if upload.is_broken() => return self.refuse(&CUT_SHORT, None, active),
             (Err(failed), _) => failed.for_client(),
             (Ok(exchanged), _) => {
-                entry.answered(exchanged.response.status(), tick::now());
-                return self.respond(request, exchanged, on_upgrade.filter(|_| request.upgrade), active);
+                return self.respond(
+                    request,
+                    exchanged,
+                    entry,
+                    on_upgrade.filter(|_| request.upgrade),
+                    active,
+                );
             }
         };
 
@@ -431,13 +438,19 @@ impl Call<'_> {
         &self,
         request: &UpstreamRequest,
         mut exchanged: UpstreamResponse,
+        entry: Entry,
         on_upgrade: Option<OnUpgrade>,
         mut active: Active,
     ) -> Response<Reply> {
         let options = self.route.options();
         let service = self.service;
         let (status, now) = (exchanged.response.status(), tick::now());
-        std::mem::take(&mut exchanged.attempt).answered(status, now);
+        let answered = Answered {
+            entries: [entry, std::mem::take(&mut exchanged.attempt)],
+            counters: Rc::clone(&service.counters),
+            began: self.began,
+            head_at: now,
+        };
         active.record(|outcome| {
             outcome.status = Some(status.as_u16());
             outcome.response_after = Some(now - self.began);
@@ -457,7 +470,7 @@ impl Call<'_> {
             );
         }
         let mut response = answer(self.client, service, exchanged, on_upgrade, active);
-        service.counters.answered(response.status(), now - self.began);
+        answered.count(&mut response, request.upload.as_ref());
         if let Some(name) =
             self.route.service.cookie.as_ref().filter(|_| sets_affinity && self.affinity != Some(release))
         {

@@ -1,5 +1,6 @@
 //! HTTP towards clients: connections, framing, headers and bodies.
 
+mod active;
 pub(super) mod body;
 mod budget;
 mod buffer;

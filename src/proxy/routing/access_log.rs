@@ -13,6 +13,7 @@ use http::header::{REFERER, USER_AGENT};
 use http::request::Parts;
 use nodectl_base::query_values;
 use nodectl_model::ids::{AppKey, InstanceId, ProcessKey, ReleaseNumber};
+use nodectl_model::routes::grpc;
 use nodectl_model::routes::policy::Caller;
 use prost::Message;
 use std::cell::{Cell, RefCell};
@@ -121,6 +122,8 @@ pub struct LoggedRequest {
     /// The app whose container sent it, as `TENANT/APP` outside the default tenant.
     #[prost(string, optional, tag = "1370")]
     pub(super) caller: Option<String>,
+    #[prost(uint32, optional, tag = "1320")]
+    pub(super) grpc_status: Option<u32>,
 }
 
 impl AccessQuery {
@@ -180,7 +183,9 @@ const TEXT_FIELDS: [&str; 7] = ["method", "host", "path", "request_id", "user_ag
 /// The part of a record that becomes known while the request is served.
 #[derive(Debug, Default)]
 pub struct Outcome {
+    /// For a gRPC call, the HTTP status that `grpc_status` stands for.
     pub status: Option<u16>,
+    pub grpc_status: Option<grpc::Status>,
     pub bytes: u64,
     pub backend: Option<(InstanceId, ReleaseNumber)>,
     pub cause: Option<String>,
@@ -383,6 +388,7 @@ impl Record {
             is_https: self.origin.is_https,
             version: VERSIONS.iter().position(|version| *version == self.version).unwrap_or(0) as u32,
             text: self.text.clone(),
+            grpc_status: self.outcome.grpc_status.map(|status| status.code().into()),
             wait_us: Some(self.wait.as_micros() as u64),
             caller: self.outcome.caller.as_ref().and_then(|caller| {
                 Some(AppKey { tenant: caller.tenant.clone(), app: caller.app.clone()? }.qualified())
@@ -435,6 +441,9 @@ impl LoggedRequest {
 
         if let Some(caller) = &self.caller {
             json["caller"] = caller.as_str().into();
+        }
+        if let Some(code) = self.grpc_status {
+            json["grpc_status"] = code.into();
         }
         for (name, value) in TEXT_FIELDS.into_iter().zip(self.text.split(|byte| *byte == b'\n')) {
             json[name] = (!value.is_empty()).then(|| String::from_utf8_lossy(value)).into();

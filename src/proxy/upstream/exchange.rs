@@ -11,6 +11,7 @@ use super::backend::{Backend, Key, Lease, Way};
 use super::balance::Balance;
 use super::retry::{BrokenAttempts, Decision, FailedAttempt, MAX_ATTEMPTS, Resend, Retries};
 use super::{crashers, endless, h2c, http1, suspects};
+use crate::account::response::status_of_head;
 use crate::by_release::Attempt;
 use crate::hop;
 use crate::http::body::{Outgoing, Source, Upload};
@@ -238,7 +239,7 @@ pub async fn exchange(
                 }
                 count(&backend.responses, 1);
                 worker.add_to_retry_budget();
-                let is_success = !exchanged.response.status().is_server_error();
+                let is_success = !status_of_head(&exchanged.response).is_server_error();
                 record_health(worker, backends, counters, &backend, is_success);
                 return Ok(UpstreamResponse { attempt, ..exchanged });
             }

@@ -20,8 +20,8 @@ pub(super) mod sticky;
 mod suspects;
 
 use http::Version;
-use http::header::CONTENT_TYPE;
 use http::request::Parts;
+use nodectl_model::routes::grpc::is_grpc;
 use nodectl_model::routes::options::{Protocol, RouteOptions};
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl Settings {
     /// `request` must still have the client's HTTP version.
     pub fn new(options: &RouteOptions, request: &Parts) -> Self {
         let is_h2c = match options.protocol {
-            Protocol::Auto => request.version == Version::HTTP_2 && is_grpc(request),
+            Protocol::Auto => request.version == Version::HTTP_2 && is_grpc(&request.headers),
             Protocol::Http1 => false,
             Protocol::H2c => true,
         };
@@ -61,13 +61,4 @@ impl Settings {
             is_sent_once: false,
         }
     }
-}
-
-/// gRPC needs HTTP/2. gRPC-Web (`application/grpc-web`) does not.
-fn is_grpc(request: &Parts) -> bool {
-    let rest = request
-        .headers
-        .get(CONTENT_TYPE)
-        .and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
-    matches!(rest, Some([] | [b'+' | b';', ..]))
 }
