@@ -46,8 +46,11 @@ impl Traffic {
         let request_timeout = request_timeout(assignment);
 
         let instance = assignment.instance.id;
-        let has_http_check =
-            spec.liveness.iter().chain([&spec.health]).any(|it| matches!(it.check, Check::Http { .. }));
+        let has_http_check = spec
+            .liveness
+            .iter()
+            .chain([&spec.health])
+            .any(|it| matches!(it.check, Check::Http { .. } | Check::Grpc { .. }));
         let asks_proxy = serves_http(assignment) || (has_http_check && spec.port.is_some());
         let host = Arc::clone(&containers);
         let activity = Box::new(move || host.activity(instance, attempt));

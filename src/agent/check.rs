@@ -1,4 +1,4 @@
-//! Runs a single HTTP, TCP or command health check against an instance.
+//! Runs a single HTTP, TCP, gRPC or command health check against an instance.
 
 use super::answer::Answer;
 use super::visitor;
@@ -45,6 +45,12 @@ impl From<ConnectError> for Answer {
 /// Passes if the port accepts a connection.
 pub async fn tcp(address: SocketAddr, timeout: Duration) -> Result<Answer, ConnectError> {
     connect(address, timeout).await.map(|_| Answer::Well)
+}
+
+/// Passes if gRPC's health service reports that `service` is serving.
+pub async fn grpc(address: SocketAddr, service: &str, timeout: Duration) -> Result<Answer, ConnectError> {
+    let stream = connect(address, timeout).await?;
+    Ok(super::grpc_check::run(stream, address, service, timeout).await)
 }
 
 async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, ConnectError> {

@@ -15,6 +15,7 @@ pub mod containers;
 pub mod disk;
 pub mod engine;
 mod front_page;
+mod grpc_check;
 pub mod layers;
 pub mod leases;
 pub mod probe;

@@ -116,6 +116,7 @@ impl Host {
             (Check::Http { path }, Some(address)) => {
                 check::http(address, path, &health.target, timeout).await
             }
+            (Check::Grpc { service }, Some(address)) => check::grpc(address, service, timeout).await,
             (_, None) => Ok(Answer::Failed("it has no address".into())),
         };
         let answer = match (answer, self.get(instance, attempt), address) {

@@ -301,6 +301,9 @@ async fn probe(container: &Container, process: &ProcessSpec, address: Ipv4Addr) 
         (Ok(stream), Check::Http { path }) => {
             check::http_over(stream, address, path, &health.target, health.timeout).await
         }
+        (Ok(stream), Check::Grpc { service }) => {
+            crate::grpc_check::run(stream, address, service, health.timeout).await
+        }
         (Ok(_), _) => Answer::Well,
     }
 }

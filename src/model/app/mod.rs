@@ -329,6 +329,8 @@ pub enum Check {
     Tcp,
     /// GET of this path answers 200–399.
     Http { path: String },
+    /// gRPC's health service reports `SERVING` for this service. An empty name stands for the whole server.
+    Grpc { service: String },
     /// Run in the container, exits 0.
     Command { command: Vec<String> },
 }

@@ -308,6 +308,7 @@ impl From<&Health> for v1::Health {
         let check = match &health.check {
             Check::Tcp => v1::health::Check::Tcp(v1::TcpCheck {}),
             Check::Http { path } => v1::health::Check::Http(v1::HttpCheck { path: path.clone() }),
+            Check::Grpc { service } => v1::health::Check::Grpc(v1::GrpcCheck { service: service.clone() }),
             Check::Command { command } => {
                 v1::health::Check::Command(v1::StringList { items: command.clone() })
             }
@@ -334,6 +335,7 @@ impl TryFrom<v1::Health> for Health {
         let check = match health.check.ok_or_else(|| Error::unknown("check", "is of an unknown kind"))? {
             v1::health::Check::Tcp(_) => Check::Tcp,
             v1::health::Check::Http(http) => Check::Http { path: http.path },
+            v1::health::Check::Grpc(grpc) => Check::Grpc { service: grpc.service },
             v1::health::Check::Command(list) => Check::Command { command: list.items },
         };
 

@@ -248,6 +248,9 @@ fn to_check(state: &ClusterState, instance: &Instance) -> String {
                 " (does the app listen on 0.0.0.0, port {port} ($PORT), and not only on 127.0.0.1?{as_worker})"
             )
         }
+        (Check::Grpc { .. }, Some(port)) => {
+            format!(" (does the app listen on 0.0.0.0, port {port} ($PORT), and serve gRPC without TLS?)")
+        }
         (Check::Http { path }, Some(port)) => {
             // Viewers read this message, and a query may contain a credential.
             let path = path.split_once('?').map_or(path.as_str(), |(path, _)| path);

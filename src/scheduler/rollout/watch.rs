@@ -65,7 +65,7 @@ fn is_failed_worker(state: &ClusterState, deployment: &Deployment, instance: &In
 /// Whether the instance's report shows a failed check of a server that is up.
 fn has_responded(process: &ProcessSpec, seen: &Observed) -> bool {
     let is_response = |message: &Message| match process.health.check {
-        Check::Http { .. } => message.has(Reason::ErrorResponse),
+        Check::Http { .. } | Check::Grpc { .. } => message.has(Reason::ErrorResponse),
         Check::Command { .. } => message.has(Reason::PortOpen),
         Check::Tcp => false,
     };

@@ -64,7 +64,7 @@ fn stand_in(image: &str, spec: &AppSpec) -> Value {
         let file = match &process.health.check {
             Check::Http { path } => format!("/www{path}/index.html"),
             Check::Command { command } => format!("/stubs/{}", command[0]),
-            Check::Tcp => continue,
+            Check::Tcp | Check::Grpc { .. } => continue,
         };
         script +=
             &format!("f={file}; busybox mkdir -p ${{f%/*}}; echo '#!/bin/sh' >$f; busybox chmod +x $f\n");

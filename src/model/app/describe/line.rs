@@ -64,8 +64,9 @@ pub(super) fn of_entry(path: &[&str], value: &Value, spec: &AppSpec) -> Vec<(Str
         ["process" | "job", _, "files"] => without_content(value).to_string().into(),
         ["process", _, "health" | "liveness", "headers", _] => HIDDEN.to_owned().into(),
         // A check has one kind, so a change of it is one line.
-        ["process", name, check @ ("health" | "liveness"), kind @ ("http" | "command" | "tcp")] => {
-            let words = if kind == "tcp" { kind.to_owned() } else { format!("{kind} {}", text(value)) };
+        ["process", name, check @ ("health" | "liveness"), kind @ ("http" | "command" | "tcp" | "grpc")] => {
+            let is_flag = kind == "tcp" || *value == Value::from(true);
+            let words = if is_flag { kind.to_owned() } else { format!("{kind} {}", text(value)) };
             return vec![(format!("process.{name}.{check}"), words.into())];
         }
         ["route", _] => route(value).into(),

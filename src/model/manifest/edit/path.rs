@@ -13,7 +13,7 @@ const PARTS_MAX: usize = 32;
 const LISTS: [(&str, &str); 5] =
     [("route", "host"), ("tcp", "process"), ("job", "name"), ("action", "name"), ("volumes", "name")];
 /// A check has only one of these.
-pub(super) const CHECK_KEYS: [&str; 3] = ["http", "tcp", "command"];
+pub(super) const CHECK_KEYS: [&str; 4] = ["http", "tcp", "grpc", "command"];
 /// Pairs of spellings of one key.
 const ALIASES: [[&str; 2]; 4] =
     [["host", "hosts"], ["method", "methods"], ["header", "headers"], ["auth", "basic_auth"]];

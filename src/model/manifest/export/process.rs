@@ -133,6 +133,8 @@ fn check(health: &Health, usual: &Health) -> Table {
     match &health.check {
         Check::Tcp => table.put_unless("tcp", health.only_connects, false),
         Check::Http { path } => table.put("http", path.as_str()),
+        Check::Grpc { service } if service.is_empty() => table.put("grpc", true),
+        Check::Grpc { service } => table.put("grpc", service.as_str()),
         Check::Command { command } => table.put("command", Value::texts(command)),
     }
 

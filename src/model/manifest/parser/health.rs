@@ -9,11 +9,14 @@ use std::time::Duration;
 pub(crate) const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 const MILLISECOND: Duration = Duration::from_millis(1);
 const HEADERS_MAX: usize = 32;
+/// The keys that choose the kind of a check.
+const FORMS: [&str; 4] = ["http", "tcp", "grpc", "command"];
 
 const HEALTH_KEYS: Keys = Keys {
     known: &[
         "http",
         "tcp",
+        "grpc",
         "command",
         "port",
         "host",
@@ -25,12 +28,12 @@ const HEALTH_KEYS: Keys = Keys {
         "grace",
         "start_interval",
     ],
-    later: &["status", "method", "grpc"],
+    later: &["status", "method"],
     elsewhere: &[(&["liveness"], "the process, beside health: liveness = { … }")],
 };
 
 const LIVENESS_KEYS: Keys = Keys {
-    known: &["http", "tcp", "command", "port", "host", "headers", "interval", "timeout", "unhealthy"],
+    known: &["http", "tcp", "grpc", "command", "port", "host", "headers", "interval", "timeout", "unhealthy"],
     later: HEALTH_KEYS.later,
     elsewhere: &[(&["grace", "healthy", "start_interval"], "health = { … }")],
 };
@@ -60,7 +63,7 @@ pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'st
     if let Some(field) = section.get("liveness")
         && let Some(liveness) = field.section(format!("{location} liveness"), "{ http = \"/alive\" }")
     {
-        if !["http", "tcp", "command"].iter().any(|key| liveness.get(key).is_some()) {
+        if !FORMS.iter().any(|key| liveness.get(key).is_some()) {
             field.fail("defines no check: set http = \"/alive\", tcp = true or command = [\"…\"]");
         }
 
@@ -83,7 +86,7 @@ pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'st
 fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Health, Option<&'static str>) {
     section.check_keys(keys);
     let mut checks_port = None;
-    let forms: Vec<_> = ["http", "tcp", "command"].into_iter().filter_map(|key| section.get(key)).collect();
+    let forms: Vec<_> = FORMS.into_iter().filter_map(|key| section.get(key)).collect();
     if let [first, second, ..] = &forms[..] {
         second.fail(format_args!("cannot be combined with {:?}: a process has one check", first.key));
     }
@@ -104,6 +107,10 @@ fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Healt
                 Some(false) => form.fail("cannot be false: use http or command for another kind of check"),
                 None => {}
             },
+            "grpc" => {
+                checks_port = Some("grpc");
+                health.check = Check::Grpc { service: grpc_service(form).unwrap_or_default() };
+            }
             _ => {
                 if let Some(command) = form.command() {
                     health.check = Check::Command { command };
@@ -138,6 +145,20 @@ fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Healt
     (health, checks_port)
 }
 
+/// `true` is the empty name, which stands for the whole server.
+fn grpc_service(field: &Field<'_>) -> Option<String> {
+    let text = field.scalar_text().or_else(|| field.wrong("true, or the name of a service"))?;
+    match text.as_str() {
+        "true" => return Some(String::new()),
+        "false" => field.fail("cannot be false: use http or command for another kind of check"),
+        name if name.is_empty() || name.len() > 256 || !name.bytes().all(|byte| byte.is_ascii_graphic()) => {
+            field.fail("must be true, or the name of a service, such as \"shop.Orders\"")
+        }
+        _ => {}
+    }
+    Some(text)
+}
+
 /// A request target: a path, and a query if one is needed (RFC 9112 §3.2.1).
 fn check_request_path(path: &str) -> Result<(), String> {
     if !path.starts_with('/') {
@@ -159,7 +180,7 @@ fn read_target(section: &Section<'_>, check: &Check) -> ProbeTarget {
     let mut target = ProbeTarget::default();
     if let Some(field) = section.get("port") {
         if matches!(check, Check::Command { .. }) {
-            field.fail("applies only to http and tcp checks");
+            field.fail("applies only to http, tcp and grpc checks");
         }
         target.port = field.integer(1..=65_535, 9090).map(|port| port as u16);
     }

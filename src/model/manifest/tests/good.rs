@@ -115,6 +115,14 @@ fn each_key_maps_to_its_spec_field() {
             "[process.web]\nhealth = { http = \"/healthz?deep=1\" }",
             web(|p| p.health.check = Check::Http { path: "/healthz?deep=1".into() }),
         ),
+        (
+            "[process.web]\nhealth = { grpc = true }",
+            web(|p| p.health.check = Check::Grpc { service: String::new() }),
+        ),
+        (
+            "[process.web]\nhealth = { grpc = \"shop.Orders\" }",
+            web(|p| p.health.check = Check::Grpc { service: "shop.Orders".into() }),
+        ),
         ("[process.web]\nhealth = { tcp = true }", web(|p| p.health.only_connects = true)),
         (
             "[process.web]\nhealth = { command = [\"/check\"] }",

@@ -24,6 +24,7 @@ pub(super) fn health() -> impl Strategy<Value = Health> {
     let check = prop_oneof![
         Just(Check::Tcp),
         text().prop_map(|path| Check::Http { path }),
+        text().prop_map(|service| Check::Grpc { service }),
         vec(text(), 0..3).prop_map(|command| Check::Command { command }),
     ];
 

@@ -389,6 +389,10 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
             "3: \"tcp\" in [process.web] health cannot be false: use http or command for another kind of check",
         ),
         (
+            "[process.web]\nhealth = { grpc = false }",
+            "3: \"grpc\" in [process.web] health cannot be false: use http or command for another kind of check",
+        ),
+        (
             "[process.web]\nhealth = { interval = \"1ms\" }",
             "3: \"interval\" in [process.web] health must be from \"100ms\" to \"1h\"; it is 1ms",
         ),
