@@ -5,6 +5,7 @@ pub mod background;
 pub mod boot;
 pub mod chunks;
 pub mod clock;
+pub mod conditional;
 pub mod durable;
 pub mod errors;
 pub mod fair_queue;

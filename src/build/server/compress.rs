@@ -1,10 +1,10 @@
 //! Compresses hashed text files with gzip, and keeps the results in memory.
 
-use super::conditional::Validators;
 use super::types::content_type;
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::{ACCEPT_ENCODING, RANGE};
+use nodectl_base::conditional::Validators;
 use nodectl_model::routes::assets::is_hashed;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

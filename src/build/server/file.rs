@@ -1,10 +1,10 @@
 //! Opening files below the root, and their content as a response body.
 
 use super::super::ETAG_ATTRIBUTE;
-use super::conditional::{Validators, modified};
 use super::connection::Activity;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
+use nodectl_base::conditional::{Validators, modified};
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 use std::fs::File;

@@ -3,11 +3,10 @@
 //! files below the root.
 //!
 //! ```text
-//! connection.rs ─► respond.rs ─► path.rs ─► lookup.rs ─► conditional.rs ─► file.rs (body)
+//! connection.rs ─► respond.rs ─► path.rs ─► lookup.rs ─► base::conditional ─► file.rs (body)
 //! ```
 
 mod compress;
-mod conditional;
 mod connection;
 mod file;
 mod lookup;

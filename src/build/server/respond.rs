@@ -1,7 +1,6 @@
 //! Builds the response to a static-file request.
 
 use super::compress;
-use super::conditional::{Answer, Validators, decide};
 use super::connection::Activity;
 use super::file::{Content, Opened, open};
 use super::lookup::Site;
@@ -12,6 +11,7 @@ use http::header::{
     HeaderValue, LAST_MODIFIED, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{Method, Request, Response, StatusCode};
+use nodectl_base::conditional::{Answer, Validators, decide};
 use std::fs::File;
 use std::path::Path;
 use std::rc::Rc;

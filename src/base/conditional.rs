@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 /// The values that identify a file's content.
 #[derive(Clone, Debug)]
-pub(super) struct Validators {
+pub struct Validators {
     /// Strong, quoted.
     pub etag: String,
     /// In whole seconds; `None` when the file's time means nothing.
@@ -15,7 +15,7 @@ pub(super) struct Validators {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub enum Answer {
     Full,
     /// First byte and count, the count not 0.
     Part(u64, u64),
@@ -25,7 +25,7 @@ pub(super) enum Answer {
 }
 
 /// In the order of RFC 9110, section 13.2.2.
-pub(super) fn decide(method: &Method, headers: &HeaderMap, file: &Validators) -> Answer {
+pub fn decide(method: &Method, headers: &HeaderMap, file: &Validators) -> Answer {
     if let Some(tags) = text(headers, IF_MATCH) {
         if !lists(&tags, |tag| tag == file.etag) {
             return Answer::PreconditionFailed;
@@ -122,7 +122,7 @@ fn date(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
 
 /// A file's time in whole seconds. A time of 0 is what images made by `nodectl` carry, so
 /// that equal content is an equal image: it says nothing, and the ETag says all.
-pub(super) fn modified(seconds: i64) -> Option<SystemTime> {
+pub fn modified(seconds: i64) -> Option<SystemTime> {
     let seconds = u64::try_from(seconds).ok().filter(|seconds| *seconds > 0)?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
 }
