@@ -1,17 +1,35 @@
 //! Evaluates preconditions and ranges (RFC 9110, sections 13 and 14). Pure.
 
-use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
+use http::header::{
+    ETAG, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, LAST_MODIFIED, RANGE,
+};
 use http::{HeaderMap, HeaderName, Method};
 use std::time::{Duration, SystemTime};
 
 /// The values that identify a file's content.
 #[derive(Clone, Debug)]
 pub struct Validators {
-    /// Strong, quoted.
+    /// Quoted. Empty if there is none.
     pub etag: String,
     /// In whole seconds; `None` when the file's time means nothing.
     pub modified: Option<SystemTime>,
     pub length: u64,
+}
+
+impl Validators {
+    /// Those of a response whose body has `length` bytes.
+    pub fn of_response(headers: &HeaderMap, length: u64) -> Self {
+        Self { etag: text(headers, ETAG).unwrap_or_default(), modified: date(headers, LAST_MODIFIED), length }
+    }
+
+    fn matches_strongly(&self, tag: &str) -> bool {
+        tag.starts_with('"') && tag == self.etag
+    }
+
+    /// `W/` does not count.
+    fn matches_weakly(&self, tag: &str) -> bool {
+        !tag.is_empty() && tag.trim_start_matches("W/") == self.etag.trim_start_matches("W/")
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -27,7 +45,7 @@ pub enum Answer {
 /// In the order of RFC 9110, section 13.2.2.
 pub fn decide(method: &Method, headers: &HeaderMap, file: &Validators) -> Answer {
     if let Some(tags) = text(headers, IF_MATCH) {
-        if !lists(&tags, |tag| tag == file.etag) {
+        if !lists(&tags, |tag| file.matches_strongly(tag)) {
             return Answer::PreconditionFailed;
         }
     } else if let (Some(limit), Some(modified)) = (date(headers, IF_UNMODIFIED_SINCE), file.modified)
@@ -37,8 +55,7 @@ pub fn decide(method: &Method, headers: &HeaderMap, file: &Validators) -> Answer
     }
 
     if let Some(tags) = text(headers, IF_NONE_MATCH) {
-        // Weak comparison: W/ does not count.
-        if lists(&tags, |tag| tag.strip_prefix("W/").unwrap_or(tag) == file.etag) {
+        if lists(&tags, |tag| file.matches_weakly(tag)) {
             return Answer::NotModified;
         }
     } else if let (Some(since), Some(modified)) = (date(headers, IF_MODIFIED_SINCE), file.modified)
@@ -60,7 +77,7 @@ pub fn decide(method: &Method, headers: &HeaderMap, file: &Validators) -> Answer
 fn range_applies(headers: &HeaderMap, file: &Validators) -> bool {
     let Some(condition) = text(headers, IF_RANGE) else { return true };
     if condition.starts_with('"') || condition.starts_with("W/") {
-        return condition == file.etag;
+        return file.matches_strongly(&condition);
     }
     let date = httpdate::parse_http_date(&condition).ok();
     // Dates are whole seconds: only one that has passed for a minute is a strong
@@ -112,7 +129,7 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<String> {
 }
 
 fn lists(tags: &str, is_it: impl Fn(&str) -> bool) -> bool {
-    // No ETag of ours has a comma in it, so one that is cut in two matches nothing.
+    // A tag with a comma in it is cut in two, and matches nothing.
     tags.trim() == "*" || tags.split(',').any(|tag| is_it(tag.trim()))
 }
 
@@ -165,6 +182,18 @@ mod tests {
             assert_eq!(answer(Method::GET, &[(RANGE, range)]), expected, "{range}");
         }
         assert_eq!(answer(Method::HEAD, &[(RANGE, "bytes=0-9")]), Answer::Full);
+    }
+
+    #[test]
+    fn weak_tag_validates_a_copy_but_no_range() {
+        let headers = |fields: &[(HeaderName, &str)]| -> HeaderMap {
+            fields.iter().map(|(name, value)| (name.clone(), value.parse().unwrap())).collect()
+        };
+        let file = Validators::of_response(&headers(&[(ETAG, "W/\"a\"")]), 100);
+        let answer = |fields: &[(HeaderName, &str)]| decide(&Method::GET, &headers(fields), &file);
+
+        assert_eq!(answer(&[(IF_NONE_MATCH, "W/\"a\"")]), Answer::NotModified);
+        assert_eq!(answer(&[(RANGE, "bytes=0-0"), (IF_RANGE, "W/\"a\"")]), Answer::Full);
     }
 
     #[test]

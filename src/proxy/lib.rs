@@ -20,6 +20,7 @@ mod access;
 mod account;
 mod by_address;
 mod by_release;
+mod cache;
 mod cancel;
 mod client_address;
 mod confine;

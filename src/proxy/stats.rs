@@ -53,6 +53,8 @@ pub struct ServiceStats {
     pub waited: u64,
     /// Outlier ejections.
     pub left_out: u64,
+    /// Responses from the cache.
+    pub cache_hits: u64,
     /// By release, for current and recent releases.
     pub releases: BTreeMap<ReleaseNumber, ReleaseStats>,
 }
@@ -76,6 +78,7 @@ impl Stats {
                 waiting: service.waiting,
                 waited: service.waited,
                 left_out: service.left_out,
+                cache_hits: service.cache_hits,
                 releases: service.releases.into_iter().map(convert::release_from_wire).collect(),
                 ..Default::default()
             };
@@ -117,6 +120,7 @@ impl Stats {
             waiting: service.waiting,
             waited: service.waited,
             left_out: service.left_out,
+            cache_hits: service.cache_hits,
             releases: service.releases.iter().map(convert::release_to_wire).collect(),
         };
 
@@ -157,6 +161,7 @@ impl Stats {
             ours.waiting += theirs.waiting;
             ours.waited += theirs.waited;
             ours.left_out += theirs.left_out;
+            ours.cache_hits += theirs.cache_hits;
 
             for (release, theirs) in &theirs.releases {
                 ours.releases.entry(*release).or_default().add(theirs);
@@ -192,6 +197,7 @@ pub(super) struct ServiceCounters {
     pub waiting: Cell<u64>,
     pub waited: Cell<u64>,
     pub left_out: Cell<u64>,
+    pub cache_hits: Cell<u64>,
     /// The requests of clients. `by_class` and `latency` count only responses, for Prometheus.
     pub ledger: Rc<Ledger>,
     pub releases: ByRelease,
@@ -252,6 +258,7 @@ impl ServiceCounters {
             waiting: self.waiting.get(),
             waited: self.waited.get(),
             left_out: self.left_out.get(),
+            cache_hits: self.cache_hits.get(),
             releases: self.releases.snapshot(),
         }
     }
@@ -291,6 +298,7 @@ mod tests {
             waiting: 1,
             waited: 2,
             left_out: 3,
+            cache_hits: 4,
             releases: [(ReleaseNumber(4), release)].into(),
             ..Default::default()
         };

@@ -5,6 +5,7 @@ mod build;
 
 use super::access::Access;
 use super::by_address::Subnets;
+use super::cache;
 use super::http::pages::Problem;
 use super::outside::share::Share;
 use super::routing::access_log::AccessLog;
@@ -93,6 +94,7 @@ pub struct Service {
     pub outside: Option<Arc<Outside>>,
     /// Set for an outside service whose app has or had a share.
     pub share: Option<Share>,
+    pub cached_release: Option<cache::Release>,
 }
 
 /// A worker's state for a service, which outlives routing tables.
@@ -236,6 +238,7 @@ impl Service {
             cookie,
             outside: listed.outside.clone(),
             share: None,
+            cached_release: None,
         }
     }
 

@@ -69,7 +69,8 @@ pub(crate) fn restrict(mut launch: Launch) -> Result<Launch, Refusal> {
 }
 
 fn is_server_variable(name: &str) -> bool {
-    name == "PORT" || name.starts_with("STATIC_SITE_")
+    matches!(name, "PORT" | "NODECTL_TENANT" | "NODECTL_APP" | "NODECTL_PROCESS")
+        || name.starts_with("STATIC_SITE_")
 }
 
 /// Merges the site's layers into its scratch directory, and returns the command that serves them.

@@ -56,7 +56,10 @@ fn sites_are_confined_and_everything_else_is_refused() {
     });
     // Only root may read the environment of a confined process.
     if is_privileged() {
-        assert_eq!(text(&fs::read(format!("/proc/{site}/environ")).unwrap()), "PORT=28080\0");
+        assert_eq!(
+            text(&fs::read(format!("/proc/{site}/environ")).unwrap()),
+            "NODECTL_APP=site\0NODECTL_PROCESS=web\0PORT=28080\0"
+        );
     }
 
     assert_refused(&node, &["deploy", "--image", "nginx"], "container images");

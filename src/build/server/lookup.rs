@@ -1,12 +1,13 @@
 //! Chooses the file for a path: index pages, `.html` left out, route prefixes and the single-page fallback.
 
-use super::compress;
 use super::file::{Opened, open};
 use super::path::RequestPath;
 use super::retained::{self, Retained};
 use http::HeaderMap;
+use nodectl_model::ids::TenantName;
 use nodectl_model::manifest::site::{PREFIXES_VARIABLE, SPA_VARIABLE};
 use nodectl_model::routes::assets::is_hashed;
+use nodectl_model::routes::cache::site_mark;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,25 +21,41 @@ pub(super) struct Site {
     prefixes: Vec<PathBuf>,
     is_spa: bool,
     retained: Option<Retained>,
-    pub compressed: compress::Cache,
+    /// See [`site_mark`].
+    pub mark: String,
+}
+
+/// The answer to a path.
+pub(super) struct Located {
+    pub name: PathBuf,
+    pub opened: Opened,
+    /// It is the single-page fallback, or an earlier release's file, which expires.
+    pub is_substitute: bool,
 }
 
 impl Site {
     pub fn from_environment(root: File) -> Self {
         let variable = |name| std::env::var(name).unwrap_or_default();
         let retained = Retained::beside(&root).filter(|_| variable(retained::VARIABLE) != "false");
-        Self { retained, ..Self::new(root, &variable(PREFIXES_VARIABLE), variable(SPA_VARIABLE) == "true") }
+        let tenant =
+            std::env::var("NODECTL_TENANT").unwrap_or_else(|_| TenantName::default_tenant().to_string());
+        let mark = site_mark(&tenant, &variable("NODECTL_APP"), &variable("NODECTL_PROCESS"));
+        Self {
+            retained,
+            mark,
+            ..Self::new(root, &variable(PREFIXES_VARIABLE), variable(SPA_VARIABLE) == "true")
+        }
     }
 
     fn new(root: File, prefixes: &str, is_spa: bool) -> Self {
         let prefixes = prefixes.split_whitespace().map(|prefix| PathBuf::from(prefix.trim_matches('/')));
         // A site that has a folder or file of the prefix's name is already laid out for it.
         let prefixes = prefixes.filter(|prefix| matches!(open(&root, prefix), Ok(Opened::Nothing))).collect();
-        Self { root, prefixes, is_spa, retained: None, compressed: compress::Cache::default() }
+        Self { root, prefixes, is_spa, retained: None, mark: String::new() }
     }
 
     /// Returns the file to send with its name, or `Folder` if the URL needs a trailing slash.
-    pub fn locate(&self, wanted: &RequestPath, headers: &HeaderMap) -> io::Result<(PathBuf, Opened)> {
+    pub fn locate(&self, wanted: &RequestPath, headers: &HeaderMap) -> io::Result<Located> {
         let below_prefix = self.prefixes.iter().find_map(|prefix| wanted.path.strip_prefix(prefix).ok());
         let path = below_prefix.unwrap_or(&wanted.path);
         let file = |name: PathBuf| {
@@ -58,19 +75,20 @@ impl Site {
             }
         };
 
-        if found.is_none()
-            && let Some(retained) = &self.retained
+        if let Some((name, opened)) = found {
+            return Ok(Located { name, opened, is_substitute: false });
+        }
+
+        if let Some(retained) = &self.retained
             && path.to_str().is_some_and(is_hashed)
             && let Some(opened) = retained.open(path, nodectl_base::clock::now().unix_ms / 1000)?
         {
-            return Ok((path.into(), opened));
+            return Ok(Located { name: path.into(), opened, is_substitute: true });
         }
 
-        let found = match found {
-            None if self.is_spa && is_navigation(path, headers) => file(INDEX.into())?,
-            found => found,
-        };
-        Ok(found.unwrap_or((PathBuf::new(), Opened::Nothing)))
+        let fallback = if self.is_spa && is_navigation(path, headers) { file(INDEX.into())? } else { None };
+        let (name, opened) = fallback.unwrap_or((PathBuf::new(), Opened::Nothing));
+        Ok(Located { name, opened, is_substitute: true })
     }
 }
 
@@ -104,15 +122,17 @@ mod tests {
             (false, "/docsabout", "404"),
             (false, "/about.html/", "404"),
             (false, "/cart/7", "404"),
-            (true, "/cart/7", "index.html"),
-            (true, "/docs/cart/", "index.html"),
+            (true, "/cart/7", "fallback index.html"),
+            (true, "/docs/cart/", "fallback index.html"),
             (true, "/missing.js", "404"),
         ] {
             let site = Site::new(open_root(dir.path()).unwrap(), "/docs /blog", is_spa);
-            let found = match site.locate(&wanted(path).unwrap(), &HeaderMap::new()).unwrap() {
-                (name, Opened::File(..)) => name.display().to_string(),
-                (_, Opened::Folder) => "redirect".into(),
-                (_, Opened::Nothing) => "404".into(),
+            let located = site.locate(&wanted(path).unwrap(), &HeaderMap::new()).unwrap();
+            let found = match located.opened {
+                Opened::File(..) if located.is_substitute => format!("fallback {}", located.name.display()),
+                Opened::File(..) => located.name.display().to_string(),
+                Opened::Folder => "redirect".into(),
+                Opened::Nothing => "404".into(),
             };
             assert_eq!(found, expected, "{path}");
         }

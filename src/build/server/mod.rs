@@ -6,7 +6,6 @@
 //! connection.rs ─► respond.rs ─► path.rs ─► lookup.rs ─► base::conditional ─► file.rs (body)
 //! ```
 
-mod compress;
 mod connection;
 mod file;
 mod lookup;

@@ -1,17 +1,17 @@
 //! Builds the response to a static-file request.
 
-use super::compress;
 use super::connection::Activity;
 use super::file::{Content, Opened, open};
-use super::lookup::Site;
+use super::lookup::{Located, Site};
 use super::path::{PathError, RequestPath, encoded, wanted};
 use super::types::{cache_control, content_type};
 use http::header::{
-    ACCEPT_RANGES, ALLOW, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG,
-    HeaderValue, LAST_MODIFIED, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_RANGES, ALLOW, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue,
+    LAST_MODIFIED, LOCATION, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{Method, Request, Response, StatusCode};
 use nodectl_base::conditional::{Answer, Validators, decide};
+use nodectl_model::routes::cache::SITE_HEADER;
 use std::fs::File;
 use std::path::Path;
 use std::rc::Rc;
@@ -33,6 +33,8 @@ pub(super) fn respond<B>(site: &Site, request: &Request<B>, activity: &Rc<Activi
         Err(PathError::Malformed) => text(StatusCode::BAD_REQUEST, "malformed path\n"),
     };
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    // The proxy compresses all of a site's responses, but caches only those with the site's mark.
+    response.headers_mut().entry(SITE_HEADER).or_insert(HeaderValue::from_static("other"));
 
     if *method == Method::HEAD {
         // The length of what a GET would get; hyper sends no body.
@@ -53,9 +55,15 @@ fn find<B>(
     activity: &Rc<Activity>,
 ) -> Response<Content> {
     match site.locate(wanted, request.headers()) {
-        Ok((name, Opened::File(file, validators))) => send(site, request, &name, file, validators, activity),
-        Ok((_, Opened::Folder)) => redirect(request, wanted),
-        Ok((_, Opened::Nothing)) => not_found(&site.root, activity),
+        Ok(Located { name, opened: Opened::File(file, validators), is_substitute }) => {
+            let mut response = send(request, &name, file, validators, activity);
+            if !is_substitute {
+                insert(&mut response, http::HeaderName::from_static(SITE_HEADER), site.mark.clone());
+            }
+            response
+        }
+        Ok(Located { opened: Opened::Folder, .. }) => redirect(request, wanted),
+        Ok(Located { opened: Opened::Nothing, .. }) => not_found(&site.root, activity),
         Err(error) => {
             eprintln!("static-server: could not open {}: {error}", wanted.path.display());
             text(StatusCode::INTERNAL_SERVER_ERROR, "internal error\n")
@@ -64,27 +72,12 @@ fn find<B>(
 }
 
 fn send<B>(
-    site: &Site,
     request: &Request<B>,
     name: &Path,
     file: File,
-    mut validators: Validators,
+    validators: Validators,
     activity: &Rc<Activity>,
 ) -> Response<Content> {
-    let is_compressible = compress::is_compressible(name, validators.length);
-    let mut compressed = None;
-    if is_compressible && compress::is_accepted(request.headers()) {
-        match site.compressed.get(&file, &validators) {
-            Ok(content) => compressed = content,
-            Err(error) => eprintln!("static-server: could not compress {}: {error}", name.display()),
-        }
-    }
-    let is_compressed = compressed.is_some();
-    if is_compressed {
-        // Each encoding has its own tag (RFC 9110 §8.8.3.3).
-        validators.etag.insert_str(1, "gzip-");
-    }
-
     let answer = decide(request.method(), request.headers(), &validators);
     let (status, offset, left) = match answer {
         Answer::Full => (StatusCode::OK, 0, validators.length),
@@ -100,7 +93,6 @@ fn send<B>(
 
     let content = match status {
         StatusCode::NOT_MODIFIED => Content::empty(),
-        _ if is_compressed => Content::Text(compressed),
         _ => Content::File { file, offset, left, activity: activity.clone() },
     };
     let mut response = Response::new(content);
@@ -112,15 +104,8 @@ fn send<B>(
 
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control(name)));
-    if is_compressible {
-        headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
-    }
     if status != StatusCode::NOT_MODIFIED {
-        if is_compressed {
-            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-        } else {
-            headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        }
+        headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         insert(&mut response, CONTENT_TYPE, content_type(name));
     }
     if let Some(modified) = validators.modified {

@@ -71,17 +71,20 @@ impl ClusterState {
     /// # Errors
     /// The cluster is in trial mode, and the spec needs a container.
     pub fn check_trial_release(&self, spec: &AppSpec) -> Result<(), Rejection> {
-        let host_directory = self.host_directory();
         let needs_container = |process: &ProcessSpec| {
-            let container = &process.container;
-            let is_host_process =
-                host_directory.is_some() && container.working_dir.as_deref() == host_directory;
-            container.entrypoint.is_some() || (process.command.is_some() && !is_host_process)
+            process.container.entrypoint.is_some()
+                || (process.command.is_some() && !self.is_host_process(process))
         };
         if spec.processes.values().any(needs_container) {
             self.refuse_commands_in_trial("commands")?;
         }
         container_feature(spec).map_or(Ok(()), |feature| self.refuse_in_trial(feature))
+    }
+
+    /// Whether the process runs in the directory of `dev --no-isolation`, instead of its image.
+    pub(crate) fn is_host_process(&self, process: &ProcessSpec) -> bool {
+        let working_dir = process.container.working_dir.as_deref();
+        working_dir.is_some() && working_dir == self.host_directory()
     }
 
     /// As [`Self::check_trial_release`], for a caller that has read the image.

@@ -39,6 +39,8 @@ impl Changed {
             changed.apps.extend(new.apps.keys().cloned());
         }
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));
+        // The cache is bypassed until the end of a deployment's watch, which can move.
+        changed.apps.extend(differing(&old.deployments, &new.deployments).map(|((app, _), _)| app.clone()));
         changed.apps.extend(new.policy_changes_since(old));
         changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
 

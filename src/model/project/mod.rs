@@ -1,5 +1,6 @@
 //! Derives each consumer's projection from a state snapshot.
 
+mod cache;
 pub mod common;
 mod databases;
 pub mod instances;
@@ -271,6 +272,9 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         standing.service.wake_timeout_ms = wake_timeout.map(|timeout| timeout.as_millis() as u64);
         standing.service.shares = shares.clone();
         standing.service.sticky = is_sticky;
+        if on_demand || is_wanted(app, name, process) {
+            standing.service.cached_release = cache::sole_release(state, app, release, process);
+        }
         services.insert(name.clone(), standing);
     }
 

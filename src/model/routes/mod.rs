@@ -4,6 +4,7 @@
 
 pub mod account;
 pub mod assets;
+pub mod cache;
 pub mod clients;
 pub mod counted;
 pub mod direct;
@@ -101,6 +102,9 @@ pub struct Service {
     /// Set for an outside service, which has no `backends`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outside: Option<Arc<outside::Outside>>,
+    /// `None` while no response may come from a cache, as during a rollout.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cached_release: Option<cache::SoleRelease>,
 }
 
 /// A ready instance. (instance, attempt) names it; an address alone never does, since

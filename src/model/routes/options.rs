@@ -63,6 +63,8 @@ pub struct RouteOptions {
     /// Pins each client to one instance with a cookie.
     pub sticky: bool,
     pub compress: bool,
+    /// `Some(false)`: no response comes from the proxy's cache. Needs feature level 9.
+    pub cache: Option<bool>,
 
     pub max_body_bytes: Option<u64>,
     pub rate_limit: Option<RateLimit>,

@@ -346,6 +346,7 @@ fn of_proxy(stats: &nodectl_proxy::Stats) -> Vec<Family> {
         "Times an instance was temporarily ejected as an outlier",
         None,
     );
+    let mut cache_hits = Family::new("nodectl_proxy_cache_hits", "Requests answered from the cache", None);
     for (key, service) in &stats.services {
         for (class, count) in ["1xx", "2xx", "3xx", "4xx", "5xx"].iter().zip(service.by_class) {
             let mut labels = of(key);
@@ -366,6 +367,7 @@ fn of_proxy(stats: &nodectl_proxy::Stats) -> Vec<Family> {
         waiting = waiting.with(of(key), Value::Gauge(service.waiting as f64));
         waited = waited.with(of(key), Value::Counter(service.waited as f64));
         left_out = left_out.with(of(key), Value::Counter(service.left_out as f64));
+        cache_hits = cache_hits.with(of(key), Value::Counter(service.cache_hits as f64));
     }
 
     vec![
@@ -390,6 +392,7 @@ fn of_proxy(stats: &nodectl_proxy::Stats) -> Vec<Family> {
         waiting,
         waited,
         left_out,
+        cache_hits,
     ]
     .into_iter()
     .chain(of_releases(stats))

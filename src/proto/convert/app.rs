@@ -389,6 +389,7 @@ impl From<&RouteSpec> for v1::RouteSpec {
         v1::RouteSpec {
             options_json,
             open: route.options.open,
+            skips_cache: route.options.cache == Some(false),
             requires_sign_in: route.options.sign_in.is_some(),
             host: route.host.clone(),
             path: route.path.clone(),

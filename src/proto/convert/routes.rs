@@ -7,6 +7,7 @@ use nodectl_model::ids::{
     AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, ViewVersion, Zone,
 };
 use nodectl_model::project::{Assignment, Assignments};
+use nodectl_model::routes::cache::SoleRelease;
 use nodectl_model::routes::direct::DirectRules;
 use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
@@ -123,6 +124,12 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> v1::WireService {
         sticky: service.sticky,
         on_demand: service.on_demand,
         wake_timeout_ms: service.wake_timeout_ms,
+        cached_release: service.cached_release.map(|release| v1::WireSoleRelease {
+            number: release.number.0,
+            app_created_unix_ms: release.app_created_unix_ms,
+            watched_until_unix_ms: release.watched_until_unix_ms,
+            is_self_contained: release.is_self_contained,
+        }),
         outside_json: Outside::encode(service.outside.as_deref()),
         chosen: service
             .chosen
@@ -158,6 +165,12 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
         sticky,
         on_demand: wire.on_demand,
         wake_timeout_ms: wire.wake_timeout_ms,
+        cached_release: wire.cached_release.map(|release| SoleRelease {
+            number: ReleaseNumber(release.number),
+            app_created_unix_ms: release.app_created_unix_ms,
+            watched_until_unix_ms: release.watched_until_unix_ms,
+            is_self_contained: release.is_self_contained,
+        }),
         outside: Outside::decode(&wire.outside_json)
             .map_err(|error| Error::new("outside_json", format!("is invalid: {error}")))?,
         chosen: wire.chosen.map(|chosen| chosen.ids.into_iter().map(InstanceId).collect()),

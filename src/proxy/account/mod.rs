@@ -84,8 +84,8 @@ impl Ledger {
         self.begin(stopwatch, None)
     }
 
-    /// Counts a request that a route's policy answered.
-    pub fn count_refusal(self: &Rc<Self>, status: StatusCode, began: Instant) {
+    /// Counts a request that a route's policy or the cache answered.
+    pub fn count_own_response(self: &Rc<Self>, status: StatusCode, began: Instant) {
         self.begin(Stopwatch::new(began, None, RequestKind::Ordinary), None).refused(status);
     }
 

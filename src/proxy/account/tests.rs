@@ -55,7 +55,7 @@ fn outcome_is_counted_once() {
 fn refusals_of_a_route_are_rejections() {
     let service = Service::new();
     for status in [StatusCode::FORBIDDEN, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::PERMANENT_REDIRECT] {
-        service.ledger.count_refusal(status, service.start);
+        service.ledger.count_own_response(status, service.start);
     }
     let account = service.ledger.snapshot(service.start);
     assert_eq!([account.rejected, account.bad_requests], [2, 1]);

@@ -8,6 +8,7 @@ use nodectl_model::ids::{
     AppKey, AppName, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, TenantName, ViewVersion,
     Zone,
 };
+use nodectl_model::routes::cache::SoleRelease;
 use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
@@ -219,6 +220,12 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
         sticky: service.sticky,
         on_demand: service.on_demand,
         wake_timeout_ms: service.wake_timeout_ms,
+        cached_release: service.cached_release.map(|release| wire::SoleRelease {
+            number: release.number.0,
+            app_created_unix_ms: release.app_created_unix_ms,
+            watched_until_unix_ms: release.watched_until_unix_ms,
+            is_self_contained: release.is_self_contained,
+        }),
         outside_json: Outside::encode(service.outside.as_deref()),
         chosen: service
             .chosen
@@ -272,14 +279,24 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
     backends.sort();
 
     let shares = service.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
-    let (expected, leaving, sticky) = (service.expected, service.leaving, service.sticky);
-    let (on_demand, wake_timeout_ms) = (service.on_demand, service.wake_timeout_ms);
-    let outside = Outside::decode(&service.outside_json).map_err(Malformed::Outside)?;
-    let chosen = service.chosen.map(|chosen| chosen.ids.into_iter().map(InstanceId).collect());
-    Ok((
-        key_from_wire(&service.key)?,
-        Service { backends, expected, leaving, shares, sticky, on_demand, wake_timeout_ms, chosen, outside },
-    ))
+    let converted = Service {
+        backends,
+        expected: service.expected,
+        leaving: service.leaving,
+        shares,
+        sticky: service.sticky,
+        on_demand: service.on_demand,
+        wake_timeout_ms: service.wake_timeout_ms,
+        chosen: service.chosen.map(|chosen| chosen.ids.into_iter().map(InstanceId).collect()),
+        outside: Outside::decode(&service.outside_json).map_err(Malformed::Outside)?,
+        cached_release: service.cached_release.map(|release| SoleRelease {
+            number: ReleaseNumber(release.number),
+            app_created_unix_ms: release.app_created_unix_ms,
+            watched_until_unix_ms: release.watched_until_unix_ms,
+            is_self_contained: release.is_self_contained,
+        }),
+    };
+    Ok((key_from_wire(&service.key)?, converted))
 }
 
 pub fn release_to_wire((release, stats): (&ReleaseNumber, &ReleaseStats)) -> wire::ReleaseStats {

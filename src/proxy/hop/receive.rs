@@ -26,6 +26,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use nodectl_base::http2::JoinedFrames;
+use nodectl_model::routes::cache::SITE_HEADER;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future;
@@ -230,7 +231,12 @@ fn answer(
     let UpstreamResponse { response, lease, .. } = exchanged;
     let (mut parts, source) = response.into_parts();
     let counters = Rc::clone(&worker.hop_counters);
+    let site_mark = parts.headers.remove(SITE_HEADER);
     headers::prepare_response(&mut parts.headers, parts.status);
+    // For the cache of the client's proxy. One without a cache removes it, like every header with its prefix.
+    if let Some(mark) = site_mark {
+        parts.headers.insert(SITE_HEADER, mark);
+    }
     (parts.version, parts.extensions) = (Version::HTTP_2, http::Extensions::new());
     if parts.status != StatusCode::SWITCHING_PROTOCOLS {
         return Response::from_parts(parts, Reply::Download(Download::new(source, lease, counters, active)));

@@ -7,6 +7,7 @@ use super::headers;
 use super::received::{Received, poll_http2};
 use crate::account::ClientDelay;
 use crate::account::response::OpenCall;
+use crate::cache::InMemory;
 use crate::hop::{Raw, Stream};
 use crate::long_responses::Progress;
 use crate::routing::compress::Gzip;
@@ -505,6 +506,7 @@ pub enum Reply {
     Gzip(Box<Gzip>),
     Timed(Box<IdleTimeout>),
     Buffered(ReadAhead),
+    InMemory(Box<InMemory>),
     /// Raw bytes of a tunnelled connection, sent to another proxy.
     Raw(Raw),
 }
@@ -522,6 +524,7 @@ impl Body for Reply {
             }
             Reply::Timed(timed) => timed.poll(cx),
             Reply::Buffered(buffered) => buffered.poll(cx),
+            Reply::InMemory(body) => body.poll(cx),
             Reply::Raw(raw) => raw.poll(cx).map(|frame| frame.map(|f| f.map_err(Cut::from))),
             Reply::Page { page, .. } => Poll::Ready(page.take().map(|page| Ok(Frame::data(page)))),
             Reply::Download(download) => download.poll_frame(cx),
@@ -534,6 +537,7 @@ impl Body for Reply {
             Reply::Raw(_) | Reply::Gzip(_) => false,
             Reply::Timed(timed) => timed.inner.is_end_stream(),
             Reply::Buffered(buffered) => buffered.is_end_stream(),
+            Reply::InMemory(body) => body.is_end_stream(),
             Reply::Relayed { body, .. } => body.is_end_stream(),
             Reply::Page { page, .. } => page.is_none(),
             Reply::Download(download) => download.source().is_none_or(Source::is_end_stream),
@@ -546,6 +550,7 @@ impl Body for Reply {
             Reply::Raw(_) | Reply::Gzip(_) => SizeHint::default(),
             Reply::Timed(timed) => timed.inner.size_hint(),
             Reply::Buffered(buffered) => buffered.size_hint(),
+            Reply::InMemory(body) => body.size_hint(),
             Reply::Relayed { body, .. } => body.size_hint(),
             Reply::Page { page, .. } => {
                 SizeHint::with_exact(page.as_ref().map_or(0, |page| page.len() as u64))

@@ -25,7 +25,7 @@ use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamRespo
 use crate::upstream::idle_timeout::IdleTimeout;
 use crate::upstream::{assets, own_calls, pending, sticky};
 use crate::worker::{ConnectionRegistration, Worker};
-use crate::{dashboard, hop, tick, upstream};
+use crate::{cache, dashboard, hop, tick, upstream};
 use http::header::{CONNECTION, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -34,6 +34,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use nodectl_base::clock;
 use nodectl_model::ids::ReleaseNumber;
+use nodectl_model::routes::cache::SITE_HEADER;
 use nodectl_model::routes::options::SignIn;
 use nodectl_model::routes::path;
 use std::convert::Infallible;
@@ -179,7 +180,7 @@ async fn serve_request(
                 Err(problem) => {
                     discard_refused(&parts, body);
                     if !problem.is_intended() {
-                        service.counters.ledger.count_refusal(problem.status(), began);
+                        service.counters.ledger.count_own_response(problem.status(), began);
                     }
                     call.refuse(&problem, None, active)
                 }
@@ -358,6 +359,19 @@ impl Call<'_> {
         on_upgrade: Option<OnUpgrade>,
         mut active: Active,
     ) -> Response<Reply> {
+        // Containers pass a route's restrictions, so nothing that they are sent may be stored for others.
+        let scope = if self.client.inside.is_none() { self.route.cache() } else { None };
+        let mut miss = None;
+        if let Some(scope) = scope.filter(|scope| scope.may_hold(request)) {
+            match Box::pin(scope.look_up(request, self.origin, self.service.is_asleep())).await {
+                cache::Lookup::Hit(hit) => {
+                    let response = hit.into_response(&self.service.counters, self.began, active);
+                    return self.compress(request, response, scope.is_site());
+                }
+                cache::Lookup::Miss(missed) => miss = Some(missed),
+            }
+        }
+
         let mut newest = None;
         if self.route.options().buffer_requests && request.upload.is_some() {
             let stall_timeout = self.worker.limits().stall_timeout;
@@ -365,7 +379,7 @@ impl Call<'_> {
             // The client's time counts neither as the app's latency nor as a wait for an instance.
             self.began = tick::now();
             if let Err(problem) = received {
-                self.service.counters.ledger.count_refusal(problem.status(), self.began);
+                self.service.counters.ledger.count_own_response(problem.status(), self.began);
                 return self.refuse(&problem, None, active);
             }
             newest = self.service.newest();
@@ -419,13 +433,17 @@ impl Call<'_> {
             (Err(_), Some(upload)) if upload.is_broken() => return self.refuse(&CUT_SHORT, None, active),
             (Err(failed), _) => failed.for_client(),
             (Ok(exchanged), _) => {
-                return self.respond(
-                    request,
-                    exchanged,
-                    entry,
-                    on_upgrade.filter(|_| request.upgrade),
-                    active,
-                );
+                let is_site = exchanged.response.headers().contains_key(SITE_HEADER);
+                let fill = scope.and_then(|scope| scope.plan_fill(request, self.origin, &exchanged));
+                let on_upgrade = if request.upgrade { on_upgrade } else { None };
+                let mut response = self.respond(request, exchanged, entry, on_upgrade, active);
+                if is_site || miss.is_some() {
+                    response = Box::pin(cache::handle_response(response, miss, fill)).await;
+                }
+                if self.route.options().buffer_responses {
+                    response = buffer::response::apply(response);
+                }
+                return self.compress(request, response, is_site);
             }
         };
 
@@ -485,13 +503,20 @@ impl Call<'_> {
         if let Some(ms) = options.idle_timeout_ms {
             response = response.map(|body| IdleTimeout::wrap(body, Duration::from_millis(ms)));
         }
-        if options.buffer_responses {
-            response = buffer::response::apply(response);
-        }
-        if options.compress {
-            response = compress::apply(&request.method, &request.headers, response);
-        }
 
+        response
+    }
+
+    /// A site's text is always compressed: here, unless the cache had it ready.
+    fn compress(
+        &self,
+        request: &UpstreamRequest,
+        response: Response<Reply>,
+        is_site: bool,
+    ) -> Response<Reply> {
+        if is_site || self.route.options().compress {
+            return compress::apply(&request.method, &request.headers, response);
+        }
         response
     }
 

@@ -2,7 +2,7 @@
 
 mod active;
 pub(super) mod body;
-mod budget;
+pub(super) mod budget;
 mod buffer;
 mod closing;
 pub(super) mod connection;

@@ -124,6 +124,8 @@ pub struct LoggedRequest {
     pub(super) caller: Option<String>,
     #[prost(uint32, optional, tag = "1320")]
     pub(super) grpc_status: Option<u32>,
+    #[prost(bool, tag = "1330")]
+    pub(super) is_cache_hit: bool,
 }
 
 impl AccessQuery {
@@ -188,6 +190,8 @@ pub struct Outcome {
     pub grpc_status: Option<grpc::Status>,
     pub bytes: u64,
     pub backend: Option<(InstanceId, ReleaseNumber)>,
+    /// Set instead of `backend` for a response from the cache.
+    pub cached_release: Option<ReleaseNumber>,
     pub cause: Option<String>,
     /// The time to the head of the app's response.
     pub response_after: Option<Duration>,
@@ -369,7 +373,7 @@ impl Record {
     }
 
     fn to_logged(&self) -> LoggedRequest {
-        let Outcome { status, bytes, backend, cause, response_after, .. } = &self.outcome;
+        let Outcome { status, bytes, backend, cached_release, cause, response_after, .. } = &self.outcome;
         let client = match self.origin.ip {
             IpAddr::V4(ip) => ip.to_ipv6_mapped(),
             IpAddr::V6(ip) => ip,
@@ -378,7 +382,8 @@ impl Record {
             at_unix_nanos: self.at_unix_nanos,
             class: RequestClass::Sample.into(),
             instance: backend.map(|(instance, _)| instance.0),
-            release: backend.map(|(_, release)| release.0),
+            release: backend.map(|(_, release)| release).or(*cached_release).map(|release| release.0),
+            is_cache_hit: cached_release.is_some(),
             duration_us: self.duration.as_micros() as u64,
             response_us: response_after.map(|after| after.as_micros() as u64),
             status: status.unwrap_or(CLIENT_CLOSED).into(),
@@ -441,6 +446,9 @@ impl LoggedRequest {
 
         if let Some(caller) = &self.caller {
             json["caller"] = caller.as_str().into();
+        }
+        if self.is_cache_hit {
+            json["cache"] = "hit".into();
         }
         if let Some(code) = self.grpc_status {
             json["grpc_status"] = code.into();

@@ -15,14 +15,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 /// A smaller body fits one packet either way.
-const MIN_BYTES: u64 = 1024;
+pub const MIN_BYTES: u64 = 1024;
 /// Compression runs on the worker's thread, so speed matters more than the last few percent.
 const LEVEL: u32 = 3;
 
 /// Compresses the response if it is text and the client accepts gzip.
 pub fn apply(method: &Method, request: &HeaderMap, mut response: Response<Reply>) -> Response<Reply> {
     let (status, length) = (response.status(), response.body().size_hint().exact());
-    if !prepare_headers(method, request, status, length, response.headers_mut()) {
+    let coding = accepts(request, "gzip").then_some("gzip");
+    if !prepare_headers(method, request, status, length, coding, response.headers_mut()) {
         return response;
     }
 
@@ -30,12 +31,13 @@ pub fn apply(method: &Method, request: &HeaderMap, mut response: Response<Reply>
     response.map(|inner| Reply::Gzip(Box::new(Gzip { inner, encoder, needs_flush: false, trailers: None })))
 }
 
-/// Edits the response's headers, and returns whether to compress its body.
-fn prepare_headers(
+/// Edits the response's headers, and returns whether to send its body in `coding`, which the client accepts.
+pub fn prepare_headers(
     method: &Method,
     request: &HeaderMap,
     status: StatusCode,
     length: Option<u64>,
+    coding: Option<&'static str>,
     headers: &mut HeaderMap,
 ) -> bool {
     if !is_compressible(status, headers) {
@@ -58,11 +60,12 @@ fn prepare_headers(
 
     let has_whole_body =
         method != Method::HEAD && !matches!(status, StatusCode::PARTIAL_CONTENT | StatusCode::NO_CONTENT);
-    if !has_whole_body || !accepts_gzip(request) || length.is_some_and(|length| length < MIN_BYTES) {
+    let Some(coding) = coding else { return false };
+    if !has_whole_body || length.is_some_and(|length| length < MIN_BYTES) {
         return false;
     }
 
-    headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
     headers.remove(CONTENT_LENGTH);
     headers.remove(ACCEPT_RANGES);
     if let Some(weak) = weakened_tag(headers) {
@@ -79,7 +82,7 @@ fn weakened_tag(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Whether a full response for this resource may be compressed.
-fn is_compressible(status: StatusCode, headers: &HeaderMap) -> bool {
+pub fn is_compressible(status: StatusCode, headers: &HeaderMap) -> bool {
     let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     let is_text = media_type.starts_with("text/")
@@ -94,7 +97,8 @@ fn is_compressible(status: StatusCode, headers: &HeaderMap) -> bool {
         && !lists(headers, CACHE_CONTROL, "no-transform")
 }
 
-fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+/// The items of a header that is a list.
+pub fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|text| text.split(',')).map(str::trim)
 }
@@ -103,15 +107,16 @@ fn lists(headers: &HeaderMap, name: HeaderName, wanted: &str) -> bool {
     items(headers, name).any(|item| item.eq_ignore_ascii_case(wanted))
 }
 
-fn accepts_gzip(request: &HeaderMap) -> bool {
-    let accepts = |wanted: &str| {
+/// Whether the client accepts this content coding.
+pub fn accepts(request: &HeaderMap, coding: &str) -> bool {
+    let verdict = |wanted: &str| {
         items(request, ACCEPT_ENCODING).find_map(|item| {
-            let (coding, weight) = item.split_once(';').unwrap_or((item, "q=1"));
+            let (name, weight) = item.split_once(';').unwrap_or((item, "q=1"));
             let weight = weight.split_once('=').and_then(|(_, number)| number.trim().parse::<f32>().ok());
-            coding.trim().eq_ignore_ascii_case(wanted).then_some(weight.is_some_and(|weight| weight > 0.0))
+            name.trim().eq_ignore_ascii_case(wanted).then_some(weight.is_some_and(|weight| weight > 0.0))
         })
     };
-    accepts("gzip").or_else(|| accepts("*")).unwrap_or(false)
+    verdict(coding).or_else(|| verdict("*")).unwrap_or(false)
 }
 
 /// A body that is compressed as it passes.
@@ -181,7 +186,8 @@ mod tests {
         ] {
             let mut headers = header_map(content_type.map(|value| (CONTENT_TYPE, value)).as_slice());
             let status = StatusCode::from_u16(status).unwrap();
-            let compresses = prepare_headers(&method, &request, status, Some(5000), &mut headers);
+            let compresses =
+                prepare_headers(&method, &request, status, Some(5000), Some("gzip"), &mut headers);
             assert_eq!(
                 (headers.contains_key(VARY), compresses),
                 (varies, is_compressed),
@@ -195,7 +201,7 @@ mod tests {
         for cached in ["W/\"1\"", "\"1\""] {
             let (request, mut headers) =
                 (header_map(&[(IF_NONE_MATCH, cached)]), header_map(&[(ETAG, "\"1\"")]));
-            prepare_headers(&Method::GET, &request, StatusCode::NOT_MODIFIED, None, &mut headers);
+            prepare_headers(&Method::GET, &request, StatusCode::NOT_MODIFIED, None, None, &mut headers);
             assert_eq!(headers[ETAG], cached);
         }
     }
@@ -212,7 +218,7 @@ mod tests {
             ("", false),
         ] {
             let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(value))]);
-            assert_eq!(accepts_gzip(&headers), expected, "{value}");
+            assert_eq!(accepts(&headers, "gzip"), expected, "{value}");
         }
     }
 }

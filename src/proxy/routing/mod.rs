@@ -20,6 +20,7 @@ pub mod unrouted;
 pub use index::Index;
 pub use internal::InternalRoutes;
 
+use super::cache;
 use super::table::Service;
 use nodectl_model::routes::Rule;
 use nodectl_model::routes::matcher::Matcher;
@@ -41,6 +42,7 @@ pub struct Route {
     pub trusted_headers: Option<Rc<BTreeSet<String>>>,
     /// Built on first use, and never for a route that needs none of it.
     parsed: OnceCell<Box<policy::Parsed>>,
+    cache: OnceCell<Box<cache::Scope>>,
 }
 
 impl Route {
@@ -52,10 +54,21 @@ impl Route {
             matcher: Matcher::new(rule),
             service,
             parsed: OnceCell::new(),
+            cache: OnceCell::new(),
         }
     }
 
     pub fn options(&self) -> &RouteOptions {
         &self.matcher.rule.options
+    }
+
+    /// The route's part of the cache. `None` if it has none for now.
+    pub fn cache(&self) -> Option<&cache::Scope> {
+        let release = self.service.cached_release?;
+        if self.options().cache == Some(false) {
+            return None;
+        }
+        let scope = self.cache.get_or_init(|| Box::new(cache::Scope::new(&self.matcher.rule, release)));
+        Some(scope.as_ref())
     }
 }

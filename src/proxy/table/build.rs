@@ -3,9 +3,9 @@
 use super::{Inside, Service, ServiceState, Table};
 use crate::access::Access;
 use crate::by_address::Subnets;
-use crate::outside;
 use crate::routing::{Index, InternalRoutes, Route, forward_auth, sign_in};
 use crate::upstream::backend::Backend;
+use crate::{cache, outside};
 use nodectl_model::ids::{AppKey, ProcessKey, ProcessName};
 use nodectl_model::routes::instances::SERVICE_SLOT;
 use nodectl_model::routes::internal::Internal;
@@ -162,6 +162,7 @@ impl<'a> Builder<'a> {
             let state = (self.lasting)(key);
             let shared = listed.outside.as_deref().filter(|declared| has_had_share(&state, declared));
             let mut service = Service::new(key, self.backends_of(key, listed), state, listed, self.random);
+            service.cached_release = cache::Release::of(listed, self.table.version.incarnation);
             if let Some(declared) = shared {
                 self.add_share(&mut service, declared, built);
             }

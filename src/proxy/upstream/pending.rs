@@ -375,6 +375,7 @@ mod tests {
             cookie: None,
             outside: None,
             share: None,
+            cached_release: None,
         })
     }
 

@@ -20,7 +20,7 @@ fn site_keeps_hashed_files_of_earlier_releases() {
         assert_eq!(get("shop.localhost", path).unwrap().body_text(), script);
         assert_eq!(get("shop.localhost", "/assets/first.js").unwrap().status, 404);
 
-        let compressed = get("shop.localhost\r\nAccept-Encoding: br, gzip", path).unwrap();
+        let compressed = get("shop.localhost\r\nAccept-Encoding: gzip", path).unwrap();
         for expected in ["immutable", "content-encoding: gzip", "vary: accept-encoding"] {
             assert!(compressed.head.to_lowercase().contains(expected), "{}", compressed.head);
         }

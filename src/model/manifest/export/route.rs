@@ -100,6 +100,7 @@ fn write_policies(options: &RouteOptions, table: &mut Table) {
     table.put_unless("buffer_responses", options.buffer_responses, false);
     table.put_unless("sticky", options.sticky, false);
     table.put_unless("compress", options.compress, false);
+    table.put_some("cache", options.cache);
 
     table.put_some("max_body", options.max_body_bytes.map(Value::size));
     if let Some(limit) = options.rate_limit {

@@ -18,7 +18,7 @@ use prost::{Message, Oneof};
 use std::io;
 pub use table::{
     App, Backend, Delta, Instances, Internal, Peer, Peers, Process, Remote, Rule, Rules, Service, Slot,
-    Table, Version,
+    SoleRelease, Table, Version,
 };
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -230,6 +230,8 @@ pub struct ServiceStats {
     pub left_out: u64,
     #[prost(message, repeated, tag = "12")]
     pub releases: Vec<ReleaseStats>,
+    #[prost(uint64, tag = "1330")]
+    pub cache_hits: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -104,6 +104,20 @@ pub struct Service {
     pub chosen: Option<Instances>,
     #[prost(string, tag = "125")]
     pub outside_json: String,
+    #[prost(message, optional, tag = "1330")]
+    pub cached_release: Option<SoleRelease>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct SoleRelease {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(uint64, tag = "2")]
+    pub app_created_unix_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub watched_until_unix_ms: u64,
+    #[prost(bool, tag = "4")]
+    pub is_self_contained: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]

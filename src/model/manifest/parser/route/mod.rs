@@ -52,6 +52,7 @@ pub(crate) const ROUTE_KEYS: Keys = Keys {
         "buffer_responses",
         "sticky",
         "compress",
+        "cache",
         "max_body",
         "rate_limit",
         "rate_burst",

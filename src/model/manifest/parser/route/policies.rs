@@ -41,6 +41,7 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
     options.buffer_responses = flag(section, "buffer_responses");
     options.sticky = flag(section, "sticky");
     options.compress = flag(section, "compress");
+    options.cache = section.get("cache").and_then(|field| field.boolean()).filter(|is_on| !is_on);
     options.max_body_bytes =
         section.get("max_body").and_then(|field| field.quantity("a size", "\"10MB\"", parse_bytes));
     options.rate_limit = rate_limit(section);
