@@ -1,11 +1,12 @@
 //! The leader's loop that measures the connections of databases and the sizes of volumes, for their charts.
 //!
-//! Only the leader's history gets the values. Other servers read them from there.
+//! Only the leader's history gets the values. Other servers read them from there. A volume's size is also stored for
+//! its tenant's usage.
 
 use crate::history::log_errors::LogErrors;
 use crate::history::{self, Gauge};
 use crate::store::Store;
-use crate::volume_sizes::VolumeMeter;
+use crate::volume_sizes::{VolumeMeter, store_size};
 use futures_util::future::join_all;
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
@@ -107,6 +108,7 @@ async fn measure_volumes(store: &dyn Store, meter: &dyn Meter, history: &history
             match timeout(VOLUME_TIMEOUT, meter.measure_volume(record)).await {
                 Ok(Some(bytes)) => {
                     history.record_gauge(subject, bytes);
+                    store_size(store, record, bytes).await;
                     measurements.insert(record.key.clone(), Measurement { bytes, at: Instant::now(), usage });
                 }
                 _ => tracing::debug!(volume = %record.key, "could not measure a volume for its chart"),

@@ -1,4 +1,5 @@
-//! Measures the volumes of tenants that have a quota on their size, and records the results.
+//! Records the sizes of volumes. It measures those of tenants with a quota on their size itself, and gets the others
+//! from `gauges`, which skips a volume without a sign of change.
 
 use crate::store::Store;
 use nodectl_model::ClusterState;
@@ -51,21 +52,28 @@ pub(crate) async fn run(store: Arc<dyn Store>, meter: Arc<dyn VolumeMeter>) {
                 );
                 continue;
             };
-            let action = plan(&store.view().state, record, bytes);
-            if let Some(action) = action {
-                propose(&*store, action).await;
-            }
+            store_size(&*store, record, bytes).await;
         }
 
         rest = (started.elapsed() * REST_FACTOR).clamp(INTERVAL, REST_MAX);
     }
 }
 
+/// Stores a measurement, unless the stored one is close enough.
+pub(crate) async fn store_size(store: &dyn Store, record: &VolumeRecord, bytes: u64) {
+    let action = plan(&store.view().state, record, bytes);
+    if let Some(action) = action {
+        propose(store, action).await;
+    }
+}
+
 /// The command that records a measurement, with an event if it takes the tenant over its quota.
 fn plan(state: &ClusterState, record: &VolumeRecord, bytes: u64) -> Option<Action> {
     let (key, tenant) = (&record.key, &record.key.app.tenant);
-    let limit = state.tenant(tenant).quota.volume_bytes?;
     let changes = vec![state.plan_measurement(record, bytes)?];
+    let Some(limit) = state.tenant(tenant).quota.volume_bytes else {
+        return Some(Action::Record { changes, notices: Vec::new() });
+    };
 
     let mut after = state.clone();
     let command = Command::new(state.now, AUTHOR, Action::ChangeSettings(changes.clone()));

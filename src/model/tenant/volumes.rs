@@ -13,7 +13,7 @@ use crate::ids::{AppKey, AppName, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Followed by `TENANT/APP/NAME.SLOT`: a [`Measurement`]. Only tenants with a quota on the size have these.
+/// Followed by `TENANT/APP/NAME.SLOT`: a [`Measurement`].
 pub(crate) const MEASUREMENTS: &str = "tenancy/volume-size/";
 /// A new volume without a `size` must not fit into a quota that is used up.
 const VOLUME_BYTES_MIN: u64 = 1_000_000;
@@ -65,7 +65,7 @@ impl ClusterState {
         removed.map(|key| self.volume_reservation(key, None)).sum()
     }
 
-    /// The volumes of the tenants that have a quota on their size.
+    /// The volumes of the tenants that have a quota on their size. The others are measured only for their charts.
     pub fn volumes_to_measure(&self) -> Vec<&VolumeRecord> {
         let tenants: BTreeSet<&TenantName> = self.volumes.keys().map(|key| &key.app.tenant).collect();
         let limited = tenants.into_iter().filter(|tenant| self.tenant(tenant).quota.volume_bytes.is_some());
@@ -80,10 +80,9 @@ impl ClusterState {
             .then(|| VOLUME_SIZE.set(measurement_key(&record.key), &measurement))
     }
 
-    /// The removals of measurements whose volume or quota is gone.
+    /// The removals of measurements whose volume is gone.
     pub fn plan_measurement_removals(&self) -> Vec<SettingChange> {
-        let needed: BTreeSet<String> =
-            self.volumes_to_measure().into_iter().map(|record| measurement_key(&record.key)).collect();
+        let needed: BTreeSet<String> = self.volumes.keys().map(measurement_key).collect();
         let stored = self.settings_under(MEASUREMENTS).map(|(path, _)| format!("{MEASUREMENTS}{path}"));
         stored.filter(|key| !needed.contains(key)).map(SettingChange::remove).collect()
     }

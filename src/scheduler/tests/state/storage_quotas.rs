@@ -130,6 +130,10 @@ fn a_volume_counts_with_its_size_or_its_data() {
     assert_refused(cluster.deploy("wiki", DATA), "the volume size quota is 100 MB, with 150 MB in use");
 
     cluster.set_quota(Quota::default());
+    assert_eq!(cluster.0.state.plan_measurement_removals().len(), 0);
+    assert_eq!(cluster.0.state.tenant_usage(&app("db").tenant).volume_bytes, 150 * MB);
+
+    cluster.0.state.volumes.clear();
     assert_eq!(cluster.0.state.plan_measurement_removals().len(), 1);
 }
 
