@@ -15,6 +15,9 @@ pub struct Status {
     /// The log index of this state.
     pub index: u64,
     pub apps: Vec<App>,
+    /// They are apart from `apps`, whose names a script passes to other commands.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub other_tenants: BTreeMap<String, Vec<App>>,
 }
 
 #[derive(Serialize)]

@@ -51,6 +51,7 @@ impl History {
             }
             apps.push(v1::AppUsage {
                 app: app.key.app.to_string(),
+                other_tenant: String::new(),
                 figures: Some(of_app.metrics(None, None)),
                 processes: of_app.processes(state, app, query),
                 releases: if query.with_releases { of_app.releases() } else { Vec::new() },

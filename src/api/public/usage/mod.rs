@@ -27,12 +27,23 @@ impl v1::usage_server::Usage for Api {
         request: Request<v1::CurrentUsageRequest>,
     ) -> Result<Response<v1::CurrentUsageReply>, Status> {
         let (request, state) = (request.into_inner(), self.store.view().state);
+        let scope = Scope::of(&request.tenant)?;
+        let apps = if request.all_tenants && request.app.is_empty() && scope.is_cluster() {
+            state.apps.values().map(|app| &**app).collect()
+        } else {
+            select(&state, &request.tenant, &request.app)?
+        };
         let query = Query {
-            apps: select(&state, &request.tenant, &request.app)?,
+            apps,
             with_releases: !request.app.is_empty(),
             wanted: &|app: &App, process: &ProcessName| wanted(&state, app, process),
         };
         let mut reply = self.host.usage().current(&state, &query);
+        for (usage, app) in reply.apps.iter_mut().zip(&query.apps) {
+            if app.key.tenant != scope.tenant {
+                usage.other_tenant = app.key.tenant.to_string();
+            }
+        }
         if !auth::is_administrator() {
             reply.nodes.retain(|node| node.instances > 0);
         }

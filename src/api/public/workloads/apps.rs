@@ -6,6 +6,7 @@ use super::rollout::reports::socket_io;
 use super::rollout::rules::notices::reverted;
 use super::status::watch::{Progress, Query, StatusWatch};
 use super::target;
+use crate::public::scope::Scope;
 use crate::stream::Reply;
 use crate::{Api, Fault, View, auth, tenant};
 use nodectl_model::command::{self, Action};
@@ -130,7 +131,8 @@ impl v1::apps_server::Apps for Api {
         request: Request<v1::ListAppsRequest>,
     ) -> Result<Response<v1::ListAppsReply>, Status> {
         let request = request.into_inner();
-        let query = Query { tenant: tenant(&request.tenant)?, only: None, api: self.clone() };
+        let query =
+            Query { tenant: tenant(&request.tenant)?, only: None, has_all_tenants: false, api: self.clone() };
         let view = self.view(request.stale).await?;
         let reply = query.answer(&view).await?;
         Ok(Response::new(v1::ListAppsReply {
@@ -152,7 +154,9 @@ impl v1::apps_server::Apps for Api {
             "" => None,
             text => Some(target::parse(text)?),
         };
-        let query = Query { tenant: tenant(&request.tenant)?, only, api: self.clone() };
+        let scope = Scope::of(&request.tenant)?;
+        let has_all_tenants = request.all_tenants && only.is_none() && scope.is_cluster();
+        let query = Query { tenant: scope.tenant, only, has_all_tenants, api: self.clone() };
         let view = self.view(request.stale).await?;
         let first = query.answer(&view).await?;
         if !request.follow {

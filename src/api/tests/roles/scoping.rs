@@ -211,3 +211,21 @@ async fn a_job_runs_only_after_jobs_that_exist_and_that_the_deployer_may_see() {
     let reply = deployer.ok("Apps/Deploy", deploying("app = 'ledger'")).await;
     assert!(reply.contains("job shop/j runs after it"), "{reply}");
 }
+
+#[tokio::test]
+async fn only_an_administrator_gets_the_status_and_usage_of_all_tenants() {
+    let world = two_tenants().await;
+    let billing = world.user(grant("billing", Role::Deployer, None)).await;
+    billing.ok("Apps/Deploy", deploying("app = 'ledger'")).await;
+    let administrator = world.user(None).await;
+    let owner = world.user(grant("default", Role::Owner, None)).await;
+
+    for method in ["Apps/Status", "Usage/Current"] {
+        let all = || json!({"all_tenants": true});
+        let reply = administrator.ok(method, all()).await;
+        assert!(reply.contains("ledger") && reply.contains("billing"), "{method}: {reply}");
+        assert!(!administrator.ok(method, json!({})).await.contains("ledger"), "{method}");
+        assert!(!administrator.within("search").ok(method, all()).await.contains("ledger"), "{method}");
+        assert!(!owner.ok(method, all()).await.contains("ledger"), "{method}");
+    }
+}

@@ -128,7 +128,7 @@ pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
         return out.json(&views::AppList { apps });
     }
 
-    super::status::show_all(&out, &reply.apps)
+    super::status::show_all(&out, &reply.apps, false)
 }
 
 /// Removes an app. Without `--detach`, waits until it is gone, so that the next command can reuse its name.

@@ -8,6 +8,7 @@ use crate::views;
 use crate::{failure, target};
 use clap::Args;
 use nodectl_proto::{difference, v1};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Args, Debug)]
 pub struct StatusArguments {
@@ -44,6 +45,7 @@ pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
         follow: args.watch,
         changes_only: args.watch,
         stale: args.stale,
+        all_tenants: client.given_tenant().is_none() && !args.all_contexts,
     };
     if args.all_contexts {
         return crate::commands::regions::overview::run(&out, &client, &message).await;
@@ -114,8 +116,21 @@ async fn watch_once(
 
 fn view(reply: &v1::StatusReply) -> views::Status {
     let nodes = views::node_names(&reply.nodes);
-    let apps = reply.apps.iter().map(|app| views::App::new(app, &nodes)).collect();
-    views::Status { index: reply.index, apps }
+    let mut view = views::Status { index: reply.index, apps: Vec::new(), other_tenants: BTreeMap::new() };
+    for status in &reply.apps {
+        let apps = match other_tenant(status, reply.has_all_tenants) {
+            Some(tenant) => view.other_tenants.entry(tenant.to_owned()).or_default(),
+            None => &mut view.apps,
+        };
+        apps.push(views::App::new(status, &nodes));
+    }
+    view
+}
+
+/// The app's tenant, if that is not the selected one. Only a list for the default tenant has all tenants.
+fn other_tenant(status: &v1::AppStatus, has_all_tenants: bool) -> Option<&str> {
+    let tenant = status.app.as_ref()?.key.as_ref()?.tenant.as_str();
+    (has_all_tenants && tenant != "default").then_some(tenant)
 }
 
 fn show(out: &Out, target: &str, reply: &v1::StatusReply) -> anyhow::Result<()> {
@@ -128,7 +143,7 @@ fn show(out: &Out, target: &str, reply: &v1::StatusReply) -> anyhow::Result<()> 
         out.line(nodectl_model::cluster::trial::NOTICE)?;
     }
     if target.is_empty() {
-        return show_all(out, &reply.apps);
+        return show_all(out, &reply.apps, reply.has_all_tenants);
     }
 
     for (number, app) in reply.apps.iter().enumerate() {
@@ -142,7 +157,7 @@ fn show(out: &Out, target: &str, reply: &v1::StatusReply) -> anyhow::Result<()> 
 }
 
 /// A line for each app; `app ls` shows the same.
-pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
+pub fn show_all(out: &Out, apps: &[v1::AppStatus], has_all_tenants: bool) -> anyhow::Result<()> {
     if apps.is_empty() {
         out.line("no apps yet")?;
         out.next("nodectl deploy DIR, or nodectl deploy --image NAME");
@@ -153,8 +168,10 @@ pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
     for status in apps {
         let app = status.app.clone().unwrap_or_default();
         let (state, tone) = states::app_state(status);
+        let tenant =
+            other_tenant(status, has_all_tenants).map(|tenant| format!("{tenant}/")).unwrap_or_default();
         table.row(vec![
-            Cell::toned(states::app_name(app.key.as_ref()), Tone::Bold),
+            Cell::toned(format!("{tenant}{}", states::app_name(app.key.as_ref())), Tone::Bold),
             release_text(status).into(),
             Cell::toned(state, tone),
             ready_text(&status.processes).into(),
@@ -164,8 +181,7 @@ pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
     }
 
     out.table(&table)?;
-    let warnings: std::collections::BTreeSet<&String> =
-        apps.iter().flat_map(|status| &status.warnings).collect();
+    let warnings: BTreeSet<&String> = apps.iter().flat_map(|status| &status.warnings).collect();
     if let Some(first) = warnings.first() {
         let more = if warnings.len() > 1 { "; other apps have this warning too" } else { "" };
         out.note(format!("warning: {}{more}", crate::output::plain(first)));
@@ -173,8 +189,11 @@ pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
 
     let troubled =
         apps.iter().filter(|status| !status.reasons().is_empty()).min_by_key(|it| it.verdict().health);
-    if let Some(app) = troubled.and_then(|status| status.app.as_ref()) {
-        out.next(format!("nodectl why {}", states::app_name(app.key.as_ref())));
+    if let Some(status) = troubled
+        && let Some(app) = &status.app
+    {
+        let option = other_tenant(status, has_all_tenants).map(|tenant| format!(" --tenant {tenant}"));
+        out.next(format!("nodectl{} why {}", option.unwrap_or_default(), states::app_name(app.key.as_ref())));
     }
 
     Ok(())

@@ -7,6 +7,7 @@ use crate::target::parse_app;
 use nodectl_proto::v1;
 use nodectl_proto::v1::usage_client::UsageClient;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -46,8 +47,11 @@ pub async fn run(args: TopArguments, client: Client) -> anyhow::Result<ExitCode>
     let out = Out::new(args.output);
     let is_screen = out.is_terminal && !out.is_json();
     let repeats = args.watch || (is_screen && !args.once);
-    let message =
-        v1::CurrentUsageRequest { tenant: String::new(), app: args.name.or(args.app).unwrap_or_default() };
+    let message = v1::CurrentUsageRequest {
+        tenant: String::new(),
+        app: args.name.or(args.app).unwrap_or_default(),
+        all_tenants: client.given_tenant().is_none(),
+    };
 
     let mut backoff = Backoff::default();
     loop {
@@ -93,11 +97,8 @@ fn rows_on_screen(reply: &v1::CurrentUsageReply) -> usize {
 }
 
 fn show(out: &Out, reply: &v1::CurrentUsageReply, order: Order, rows_max: usize) -> anyhow::Result<()> {
-    let mut processes: Vec<_> = reply
-        .apps
-        .iter()
-        .flat_map(|app| app.processes.iter().map(move |process| (&app.app, process)))
-        .collect();
+    let mut processes: Vec<_> =
+        reply.apps.iter().flat_map(|app| app.processes.iter().map(move |process| (app, process))).collect();
     processes.sort_by(|(_, a), (_, b)| order.weight(b).total_cmp(&order.weight(a)));
 
     let mut table = usage_table(&["PROCESS", "READY", "AUTOSCALE"]);
@@ -105,7 +106,9 @@ fn show(out: &Out, reply: &v1::CurrentUsageReply, order: Order, rows_max: usize)
         let ready =
             if process.asleep { "asleep".into() } else { format!("{}/{}", process.ready, process.wanted) };
         let limits = process.autoscale.map(|policy| format!("{}-{}", policy.min, policy.max));
-        let name = Cell::toned(format!("{app}/{}", process.process), Tone::Bold);
+        let tenant =
+            if app.other_tenant.is_empty() { String::new() } else { format!("{}/", app.other_tenant) };
+        let name = Cell::toned(format!("{tenant}{}/{}", app.app, process.process), Tone::Bold);
         table.row(usage_row(vec![name, ready.into(), limits.unwrap_or_default().into()], process.figures));
     }
 
@@ -232,10 +235,18 @@ fn view(reply: &v1::CurrentUsageReply) -> Value {
         })
     };
 
-    json!({
-        "apps": Value::from_iter(reply.apps.iter().map(app)),
+    let mut by_tenant = BTreeMap::<&str, Vec<Value>>::new();
+    for usage in &reply.apps {
+        by_tenant.entry(&usage.other_tenant).or_default().push(app(usage));
+    }
+    let mut view = json!({
+        "apps": by_tenant.remove("").unwrap_or_default(),
         "nodes": Value::from_iter(reply.nodes.iter().map(node)),
-    })
+    });
+    if !by_tenant.is_empty() {
+        view["other_tenants"] = json!(by_tenant);
+    }
+    view
 }
 
 fn usage_view(metrics: Option<v1::UsageFigures>) -> Value {

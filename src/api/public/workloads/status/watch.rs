@@ -32,6 +32,8 @@ fn nodes_of<'a>(
 pub(in crate::public::workloads) struct Query {
     pub tenant: nodectl_model::ids::TenantName,
     pub only: Option<Target>,
+    /// Set only for an administrator, and without `only`.
+    pub has_all_tenants: bool,
     pub api: Api,
 }
 
@@ -64,13 +66,17 @@ impl Query {
         let mut reply = v1::StatusReply {
             index: state.index,
             is_trial: state.is_trial(),
+            has_all_tenants: self.has_all_tenants,
             has_host_processes: state.host_directory().is_some(),
             ..v1::StatusReply::default()
         };
         match &self.only {
             None => {
-                let own = target::visible_apps(state, &self.tenant);
-                reply.apps = show::listing(own.map(|app| status_of(app, Reader::List)));
+                let mut apps: Vec<_> = target::visible_apps(state, &self.tenant).collect();
+                if self.has_all_tenants {
+                    apps.extend(state.apps.values().filter(|app| app.key.tenant != self.tenant));
+                }
+                reply.apps = show::listing(apps.into_iter().map(|app| status_of(app, Reader::List)));
                 reply.nodes = if auth::is_administrator() {
                     state.nodes.values().map(|node| v1::Node::from(&**node)).collect()
                 } else {
