@@ -90,10 +90,21 @@ pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
 
     for record in inputs.volumes.iter().filter(|view| view.path.is_empty()).flat_map(|view| &view.record) {
         let app = record.app.as_ref().map_or("", |key| key.app.as_str());
-        let volume = format!("{app}/{}.{}", record.name, record.slot);
-        list.push(format!("volume {volume} is not mounted"), format!("volume rm {volume}"), false);
+        if !may_get_mounts(app, inputs) {
+            let volume = format!("{app}/{}.{}", record.name, record.slot);
+            list.push(format!("volume {volume} is not mounted"), format!("volume rm {volume}"), false);
+        }
     }
     list.found
+}
+
+/// Whether the directory has a release of the app that does not run yet. The cluster's mounts then say nothing about
+/// the volumes that the directory needs.
+fn may_get_mounts(app: &str, inputs: &Inputs<'_>) -> bool {
+    match inputs.plans.iter().find(|plan| plan.app == app) {
+        Some(plan) => plan.compared_with != Some(plan.release),
+        None => inputs.known_apps.contains(app) && !inputs.observed.apps.contains_key(app),
+    }
 }
 
 struct List<'a> {
@@ -187,4 +198,34 @@ impl List<'_> {
 /// An image's name without the parts that are implied.
 pub fn short_name(image: &str) -> &str {
     image.trim_start_matches("docker.io/").trim_start_matches("library/").trim_end_matches(":latest")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The commands for an unmounted volume of `files`, whose plan has release 2.
+    fn advice(compared_with: Option<u64>, is_planned: bool) -> Vec<String> {
+        let app = Some(v1::AppKey { tenant: "default".into(), app: "files".into() });
+        let record = v1::VolumeRecord { app, name: "data".into(), slot: 1, ..Default::default() };
+        let plan = v1::PlanReply { app: "files".into(), release: 2, compared_with, ..Default::default() };
+        let leftovers = list(&Inputs {
+            is_selection: false,
+            wanted: &Description::default(),
+            observed: &Observed::default(),
+            volumes: &[v1::VolumeView { record: Some(record), ..Default::default() }],
+            plans: if is_planned { vec![&plan] } else { Vec::new() },
+            known_apps: BTreeSet::new(),
+            variants: Vec::new(),
+        });
+        leftovers.into_iter().map(|leftover| leftover.command).collect()
+    }
+
+    #[test]
+    fn volume_is_no_leftover_while_its_app_waits_for_a_deploy() {
+        assert_eq!(advice(None, true), [""; 0]);
+        assert_eq!(advice(Some(1), true), [""; 0]);
+        assert_eq!(advice(Some(2), true), ["nodectl volume rm files/data.1"]);
+        assert_eq!(advice(None, false), ["nodectl volume rm files/data.1"]);
+    }
 }
