@@ -12,6 +12,7 @@ pub mod git_ignore;
 pub mod glob;
 pub mod hash_cache;
 pub mod ignore;
+pub mod kubernetes;
 pub mod label;
 pub mod languages;
 pub mod launcher;

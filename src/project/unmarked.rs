@@ -1,5 +1,6 @@
 //! Source that has no project file at its top: the file that it implies, the site that it holds, or advice.
 
+use super::kubernetes;
 use super::languages::{self, OTHER_LANGUAGES};
 use super::languages::{package, php};
 use super::listing::Listing;
@@ -85,6 +86,7 @@ pub fn advice(source: &Listing<'_>) -> Option<String> {
     let has_top = |end: &str| source.paths().any(|path| path.ends_with(end) && !path.contains('/'));
     let next = match STEPS.iter().find(|(end, _)| has_top(end)) {
         Some((_, step)) => *step,
+        None if found.is_empty() && kubernetes::is_directory(source) => kubernetes::ADVICE,
         None if found.is_empty() => "no official buildpack builds these, so add a Dockerfile",
         None => "deploy the directory of the app, as in `nodectl deploy DIRECTORY`",
     };

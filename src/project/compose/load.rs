@@ -209,6 +209,9 @@ impl Loader {
 
     fn documents(&mut self, file: &Path, scope: Scope<'_>) -> Result<Vec<Value>, LoadError> {
         let content = self.read(file, dotenv::read_text)?;
+        if crate::kubernetes::is_file(&file.to_string_lossy(), &content) {
+            return Err(LoadError::Kubernetes.at(shown(file)));
+        }
         yaml::check_spaces(&content).map_err(in_file(file))?;
 
         let lookup = |name: &str| scope.variables.get(name).cloned();

@@ -22,6 +22,8 @@ pub enum LoadError {
     TooManyFiles(usize),
     #[error("a project has at most {0} services")]
     TooManyServices(usize),
+    #[error("{advice}", advice = crate::kubernetes::ADVICE)]
+    Kubernetes,
     #[error("it has no services")]
     NoServices,
     #[error("it has no services without a profile; choose one with --profile")]
