@@ -153,6 +153,27 @@ const ELSEWHERE_CALLED: &[(&str, &str)] = &[
     ("kill_timeout", "grace"),
 ];
 
+/// Keys that people look for and that do not exist, with the way to the same end.
+const ALTERNATIVES: &[(&[&str], &str)] = &[
+    (&["sidecar", "sidecars"], "run the other program as a process or an app, with near = \"APP\""),
+    (
+        &["pre_start", "prestart", "init_containers"],
+        "use release_command in [deploy], or a script that runs the step and then the program",
+    ),
+    (&["metrics"], "an app needs no key to serve metrics: scrape its instances at all.PROCESS.APP.internal"),
+];
+/// The same for keys of [`Keys::later`], which other tables do have.
+const ALTERNATIVES_OF_LATER: &[(&[&str], &str)] = &[
+    (&["config"], "write config at the top level"),
+    (&["cron"], "write a [[job]] with a schedule"),
+    (&["domains"], "write a [[route]] with hosts"),
+    (&["image"], "deploy the other image as an app of its own"),
+    (&["protocol"], "write protocol in a [[route]]"),
+    (&["secret"], "write NAME = { secret = \"name\" } in [env]"),
+    (&["tmpfs"], "write volumes = [{ tmpfs = \"64MB\", path = \"/tmp\" }]"),
+    (&["volume", "volumes"], "write volumes in a [process.NAME]"),
+];
+
 /// A table and its location, such as `in [process.web]`.
 pub(super) struct Section<'a> {
     pub reader: &'a Reader<'a>,
@@ -179,7 +200,9 @@ impl<'a> Section<'a> {
 
             let message = || {
                 if keys.later.contains(&name) {
-                    format!("{name:?} {} is not supported yet: remove it", self.place)
+                    let advice =
+                        alternative(ALTERNATIVES_OF_LATER, name).or_else(|| alternative(ALTERNATIVES, name));
+                    format!("{name:?} {} is not supported yet: {}", self.place, advice.unwrap_or("remove it"))
                 } else {
                     format!("{UNKNOWN_KEY} {name:?} {}: {}", self.place, hint(name, keys))
                 }
@@ -226,7 +249,14 @@ impl<'a> Section<'a> {
     }
 }
 
+fn alternative(table: &[(&[&str], &'static str)], name: &str) -> Option<&'static str> {
+    table.iter().find(|(names, _)| names.contains(&name)).map(|(_, advice)| *advice)
+}
+
 fn hint(name: &str, keys: &Keys) -> String {
+    if let Some(advice) = alternative(ALTERNATIVES, name) {
+        return advice.to_owned();
+    }
     if let Some((_, table)) = keys.elsewhere.iter().find(|(names, _)| names.contains(&name)) {
         return format!("it belongs in {table}");
     }

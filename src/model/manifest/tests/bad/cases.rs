@@ -45,6 +45,14 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         ("[[group]]\nname = \"shops\"", "2: \"group\" at the top level is not supported yet: remove it"),
         (
+            "[process.web]\nimage = \"envoy\"",
+            "3: \"image\" in [process.web] is not supported yet: deploy the other image as an app of its own",
+        ),
+        (
+            "[process.web]\npre_start = \"true\"",
+            "3: unknown key \"pre_start\" in [process.web]: use release_command in [deploy], or a script that runs the step and then the program",
+        ),
+        (
             "[build]\ndockerfile = \"Dockerfile\"\nstack = \"a\"",
             "4: \"stack\" in [build] cannot be combined with \"dockerfile\"",
         ),
