@@ -9,6 +9,7 @@ mod blobs;
 mod config;
 mod controls;
 mod databases;
+mod diagnosis;
 mod dry_runs;
 mod edits;
 mod environments;

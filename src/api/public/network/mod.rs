@@ -7,8 +7,10 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::routes::internal::apps_named_in;
 use nodectl_model::routes::policy::Source;
 use nodectl_proto::v1;
+use std::net::SocketAddr;
 use tonic::{Request, Response, Status};
 
 type PolicyReply = Result<Response<v1::NetworkPolicy>, Status>;
@@ -85,14 +87,20 @@ impl v1::network_server::Network for Api {
         let caller = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
         auth::check_app(&caller)?;
 
-        let callee = match source(&request.to) {
-            Ok(Source { tenant, app: Some(app) }) => AppKey { tenant, app },
-            Err(fault) if request.to.contains('/') => return Err(fault.into()),
-            _ => AppKey { tenant: caller.tenant.clone(), app: target::app_name(&request.to)? },
-        };
-
         let state = self.view(request.stale).await?.state;
         let app = target::app(&state, &caller.tenant, &caller.app)?;
+        let with_port = request.to.parse::<SocketAddr>().ok();
+        if let Some(ip) = with_port.map(|address| address.ip()).or_else(|| request.to.parse().ok()) {
+            let (allowed, line) = state.explain_address(app, ip, with_port.map(|address| address.port()));
+            return Ok(Response::new(v1::ConnectionExplanation { allowed, lines: vec![line] }));
+        }
+
+        let callee = match (apps_named_in(&request.to, &caller.tenant).pop(), source(&request.to)) {
+            (Some(key), _) => key,
+            (None, Ok(Source { tenant, app: Some(app) })) => AppKey { tenant, app },
+            (None, Err(fault)) if request.to.contains('/') => return Err(fault.into()),
+            _ => AppKey { tenant: caller.tenant.clone(), app: target::app_name(&request.to)? },
+        };
         let (allowed, lines) = state.explain_connection(app, &callee);
         Ok(Response::new(v1::ConnectionExplanation { allowed, lines }))
     }

@@ -18,7 +18,7 @@ pub struct WhyArguments {
     /// App name (alternative to the positional argument)
     #[arg(short, long, value_parser = parse_app, conflicts_with = "thing")]
     pub app: Option<String>,
-    /// Explain whether the app may connect to this one
+    /// Explain whether the app may connect to this app, internal name or IP[:PORT]
     #[arg(long, value_name = "[TENANT/]APP")]
     pub to: Option<String>,
     /// List when the app was slow, failing or down since this time: 12h, 7d, "yesterday 22:00"

@@ -6,9 +6,11 @@ use crate::app::App;
 use crate::app::network::NetworkSpec;
 use crate::cluster::gate::REHEARSAL_GROUP;
 use crate::ids::AppKey;
+use crate::outside::guard::{self, Forbidden};
 use crate::project::main_process;
 use crate::routes::internal::{DOMAIN, qualified_host};
 use crate::routes::policy::Refusal;
+use std::net::{IpAddr, SocketAddr};
 
 impl ClusterState {
     /// Returns whether the newest release of `app` may connect to `callee`, and the reasons.
@@ -44,6 +46,39 @@ impl ClusterState {
         }
 
         (verdict.is_ok(), lines)
+    }
+
+    /// Returns whether the containers of `app` may connect to an address, and the reason. Without a `port`, any will do.
+    pub fn explain_address(&self, app: &App, ip: IpAddr, port: Option<u16>) -> (bool, String) {
+        let is_in_egress = self.egress_ranges(app).is_none_or(|ranges| match ip {
+            IpAddr::V4(ip) => ranges.iter().any(|range| range.contains(&ip)),
+            IpAddr::V6(_) => false,
+        });
+        let is_public_port = |port: u16| {
+            let mut listeners = self.nodes.values().flat_map(|node| &node.health.endpoints.listeners);
+            listeners.any(|listener| guard::reaches(SocketAddr::new(ip, port), SocketAddr::V4(*listener)))
+        };
+
+        let (is_allowed, reason) = match guard::check(self, ip) {
+            _ if ip.is_loopback() => (true, "it is the container itself, and not its node"),
+            Err(Forbidden::Node) if !port.is_none_or(is_public_port) => (
+                false,
+                "it is a node, of which containers reach only the HTTP, HTTPS and public TCP ports, and never the API",
+            ),
+            Err(Forbidden::Metadata) => (false, "it is a link-local or cloud metadata address"),
+            Err(Forbidden::Container | Forbidden::Reserved) => {
+                let reason = "it is reserved, or belongs to an app; give the name of that app instead";
+                return (false, format!("{ip} is no outside address: {reason}"));
+            }
+            _ if !is_in_egress => {
+                (false, "its egress limit lacks that address; see `nodectl network group ls`")
+            }
+            Err(_) => (true, "it is a node, of which containers reach the HTTP, HTTPS and public TCP ports"),
+            Ok(()) => (true, "no egress limit excludes that address"),
+        };
+        let address = port.map_or_else(|| ip.to_string(), |port| SocketAddr::new(ip, port).to_string());
+        let verb = if is_allowed { "may" } else { "may not" };
+        (is_allowed, format!("{} {verb} connect to {address}: {reason}", app.key))
     }
 
     /// Describes a call of `app` that a proxy has blocked. `None` if its newest release may make that call.
