@@ -110,6 +110,27 @@ async fn dry_run_of_a_drain_names_the_volume_that_moves_and_the_app_that_restart
 }
 
 #[tokio::test]
+async fn drain_and_move_give_the_same_warning_about_files_outside_volumes() {
+    use nodectl_model::app::volume::layer_files::DataPath;
+
+    let world = World::new().await;
+    world.deployed("app = 'shop'\n[process.web]\nvolumes = ['data:/data']").await;
+    let name = NodeName::new("node-2").unwrap();
+    world.propose(Action::RegisterNode(NodeFacts { id: NodeId(2), name, raft_id: None, ..node_facts() }));
+    world.host.layer.lock().unwrap().paths = vec![DataPath { path: "/app/a.db".into(), directory: None }];
+
+    let drain = v1::SetNodeModeRequest { node: "node-1".into(), draining: Some(true), ..Default::default() };
+    let mut nodes = v1::nodes_client::NodesClient::new(world.channel.clone());
+    let location =
+        v1::VolumeLocation { volume: "shop/data.1".into(), node: "node-2".into(), ..Default::default() };
+    let mut maintenance = v1::node_maintenance_client::NodeMaintenanceClient::new(world.channel.clone());
+    let moving = maintenance.move_volume(location).await.unwrap().into_inner().operation.unwrap();
+
+    assert!(moving.warnings[0].starts_with("shop/web.1 has /app/a.db outside a volume"), "{moving:?}");
+    assert_eq!(nodes.set_mode(drain).await.unwrap().into_inner().warnings, moving.warnings);
+}
+
+#[tokio::test]
 async fn fingerprint_changes_with_a_deploy_but_not_with_a_restart() {
     let world = World::new().await;
     world.deployed(SHOP).await;

@@ -53,6 +53,7 @@ pub struct Follower<'a> {
 
 impl<'a> Follower<'a> {
     pub fn new(out: &'a Out, client: &'a Client, operation: Operation) -> Self {
+        crate::confirm::warn(&operation.warnings);
         let mut backoff = Backoff::default();
         backoff.succeeded();
         Self {

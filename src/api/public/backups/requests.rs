@@ -4,6 +4,7 @@ use super::select::Selector;
 use super::show;
 use crate::public::cluster::nodes;
 use crate::public::dry_runs::{forecast, stored_work};
+use crate::public::workloads::storage::layer_files::mounts_any;
 use crate::public::workloads::storage::volumes::shared_by;
 use crate::{Api, Fault, StoreError, auth};
 use nodectl_base::clock;
@@ -17,6 +18,7 @@ use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::{Store, Subject};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, Rejection};
+use nodectl_model::instance::Instance;
 use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::companions;
 use std::time::Duration;
@@ -64,7 +66,15 @@ impl Api {
         let mut attempt = 1;
         loop {
             let state = self.view(false).await?.state;
-            let Plan { tasks, notes } = plan(&state)?;
+            let Plan { tasks, mut notes } = plan(&state)?;
+            let restored = restored_volumes(&tasks);
+            let is_replaced = |instance: &Instance| mounts_any(&state, instance, &restored);
+            let warnings = self.replacement_warnings(&state, &is_replaced).await;
+            if self.is_dry_run {
+                forecast::add_warnings(warnings);
+            } else {
+                notes.extend(warnings);
+            }
             if self.is_dry_run {
                 forecast::add_effects(
                     tasks.iter().flat_map(|task| stored_work::of_backup_task(&state, task)),
@@ -89,6 +99,16 @@ impl Api {
             return Ok(v1::BackupOperations { operations: operations.iter().map(show).collect(), notes });
         }
     }
+}
+
+fn restored_volumes(tasks: &[Task]) -> Vec<VolumeKey> {
+    let mut volumes = Vec::new();
+    for task in tasks {
+        if let Task::Restore(replacements) = task {
+            volumes.extend(replacements.iter().map(|it| it.target.clone()));
+        }
+    }
+    volumes
 }
 
 pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) -> Result<Plan, Fault> {

@@ -10,6 +10,7 @@ use nodectl_model::cluster::node::Node;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::serving::{ADDRESS_LABEL, parse_addresses};
+use nodectl_model::instance::Instance;
 use nodectl_model::inventory::Removal;
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
@@ -56,7 +57,9 @@ impl v1::nodes_server::Nodes for Api {
         if is_drain && self.is_dry_run {
             forecast::add_effects(stored_work::of_drain(&view.state, found));
         }
-        let unsaved = if is_drain { self.drain_notes(&view.state, node).await } else { Vec::new() };
+        let is_there = |instance: &Instance| instance.node == node;
+        let unsaved =
+            if is_drain { self.replacement_warnings(&view.state, &is_there).await } else { Vec::new() };
         let reply = self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
         let mut reply = v1::SetNodeModeReply { changed: reply != Reply::Unchanged, ..Default::default() };
         if is_drain {

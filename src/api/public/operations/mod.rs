@@ -11,6 +11,7 @@ mod node_restart;
 mod project_data;
 mod project_deploy;
 mod project_rollout;
+mod replaced;
 mod service;
 pub(crate) mod show;
 mod standby;

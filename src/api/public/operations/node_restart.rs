@@ -69,12 +69,6 @@ impl v1::node_maintenance_server::NodeMaintenance for Api {
         let plan = NodeLeave { accepted, ..node_leave::plan(&state, node, request.force) };
         if self.is_dry_run {
             forecast::add_findings(&node_leave::losses(&state, &plan));
-            let mut warnings = self.drain_notes(&state, node.id).await;
-            if !warnings.is_empty() {
-                warnings
-                    .push(format!("the trash of {} leaves with it, so copy those files first", node.name));
-            }
-            forecast::add_warnings(warnings);
         }
         Ok(Response::new(self.start_operation(None, Plan::NodeLeave(plan), &[]).await?))
     }

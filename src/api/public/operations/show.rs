@@ -80,6 +80,7 @@ pub(super) fn summary(operation: &Operation) -> v1::Operation {
         notes: operation.notes.clone(),
         omitted_notes: operation.omitted_notes,
         rollouts: Vec::new(),
+        warnings: Vec::new(),
         targets: targets(&operation.plan),
         destination: match &operation.plan {
             Plan::DatabaseReplacement(upgrade) => upgrade.target.to_string(),

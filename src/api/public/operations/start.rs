@@ -24,6 +24,13 @@ pub(super) fn check_size(state: &ClusterState, plan: &Plan, apps: usize) -> Resu
     Ok(start::check_size(state, plan, apps)?)
 }
 
+/// Adds to the reply that starts an operation, and to its dry run.
+pub(super) fn with_warnings(mut started: v1::Operation, warnings: Vec<String>) -> v1::Operation {
+    forecast::add_warnings(warnings.clone());
+    started.warnings.extend(warnings);
+    started
+}
+
 impl Api {
     /// The active operation that `plan` repeats, which is resumed if it was blocked. Refuses a conflicting one.
     pub(super) async fn join_operation(
@@ -57,6 +64,7 @@ impl Api {
     ) -> Result<v1::Operation, Fault> {
         let id = new_id();
         let mut is_staged = false;
+        let mut warnings = Vec::new();
         let mut attempt = 1;
         loop {
             let state = self.view(false).await?.state;
@@ -66,6 +74,9 @@ impl Api {
             }
 
             let mut writes: Vec<SettingWrite> = start::admit(&state, &operation)?;
+            if attempt == 1 {
+                warnings = self.lost_file_warnings(&state, &operation).await;
+            }
             is_staged = is_staged || self.stage_large_input(&operation, input).await?;
             if !is_staged {
                 writes.extend(input_writes(&operation, input));
@@ -79,7 +90,7 @@ impl Api {
                         forecast::add_effects(stored_work::of_operation(&state, &operation));
                         forecast::depend_on(operation.apps());
                     }
-                    return Ok(self.operation_to_wire(&state, &operation));
+                    return Ok(with_warnings(self.operation_to_wire(&state, &operation), warnings));
                 }
             }
         }

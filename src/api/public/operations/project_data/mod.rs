@@ -121,10 +121,6 @@ impl v1::project_backups_server::ProjectBackups for Api {
         let apps: Vec<AppName> = plan.services.values().chain(&plan.removed).cloned().collect();
         let started = self.start_project_operation(&target, plan, &content).await?;
         if self.is_dry_run {
-            for app in apps {
-                let key = AppKey { tenant: target.tenant.clone(), app };
-                forecast::add_warnings(self.replacement_notes(&state, &key, &|_| true).await);
-            }
             return Ok(started);
         }
 

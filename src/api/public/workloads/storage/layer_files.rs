@@ -7,13 +7,13 @@ use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
 use futures_util::future::{BoxFuture, join_all};
 use nodectl_model::ClusterState;
-use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::layer_files::{LayerFiles, most_wanted};
 use nodectl_model::app::volume::trash::DeletedVolume;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::app::{App, AppSpec};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::finding::{self, Finding, Level};
-use nodectl_model::ids::{AppKey, NodeId, ProcessName, TenantName};
+use nodectl_model::ids::{AppKey, ProcessName, TenantName};
 use nodectl_model::instance::{Desired, Instance, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -68,14 +68,21 @@ impl Api {
         })
     }
 
-    /// For a drain: the warnings of each app with instances on the node.
-    pub(crate) async fn drain_notes(&self, state: &ClusterState, node: NodeId) -> Vec<String> {
-        let apps: BTreeSet<&AppKey> = state.instances_on(node).map(|instance| &instance.app).collect();
-        let is_there = |instance: &Instance| instance.node == node;
-        let scans: Vec<_> =
-            apps.into_iter().map(|app| self.replacement_findings(state, app, &is_there)).collect();
-        let findings = join_all(scans).await.into_iter().flatten();
-        findings.filter(|finding| finding.level == Level::Warning).map(|finding| finding.sentence()).collect()
+    /// For work that replaces the selected instances of any app, such as a drain, a move or a restore.
+    pub(crate) fn replacement_warnings<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        is_selected: Filter<'a>,
+    ) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let mut apps: BTreeSet<&AppKey> =
+                state.instances().filter(|it| is_selected(it)).map(|instance| &instance.app).collect();
+            apps.retain(|app| auth::sees_app(app));
+            let scans: Vec<_> =
+                apps.into_iter().map(|app| self.replacement_findings(state, app, is_selected)).collect();
+            let findings = join_all(scans).await.into_iter().flatten();
+            findings.filter(|it| it.level == Level::Warning).map(|finding| finding.sentence()).collect()
+        })
     }
 
     /// For `status`.
@@ -144,6 +151,14 @@ impl Api {
         };
         Err(Fault::Conflict(format!("could not look for data in {}: {cause}", instance.name())))
     }
+}
+
+/// Whether a move or a restore of these volumes replaces the instance.
+pub(crate) fn mounts_any(state: &ClusterState, instance: &Instance, volumes: &[VolumeKey]) -> bool {
+    volumes.iter().any(|key| {
+        key.app.tenant == instance.app.tenant
+            && state.spec_of(instance).is_some_and(|it| it.mounts_volume(&instance.app, instance.slot, key))
+    })
 }
 
 /// The first few running instances of each process.
