@@ -1,5 +1,6 @@
 //! The releases, config, secrets and record in a project's backup, and their return to the cluster's state.
 
+use super::databases;
 use crate::public::projects::record;
 use crate::public::workloads::rollout::deploy::content_hash;
 use crate::public::workloads::rollout::refusals::privileges;
@@ -49,6 +50,9 @@ pub struct Service {
     secret_variables: BTreeMap<String, String>,
     /// The project's and the app's own secrets in hex, by name. The tenant's other secrets are not restored.
     secrets: BTreeMap<String, String>,
+    /// It becomes part of a copy, which gets none of the original's attachments.
+    #[serde(default)]
+    is_copy: bool,
 }
 
 impl Content {
@@ -139,6 +143,7 @@ impl Content {
                     .map(|(variable, it)| (variable.clone(), it.name.to_string()))
                     .collect(),
                 secrets,
+                is_copy: false,
             };
             services.insert(name, service);
         }
@@ -192,6 +197,7 @@ impl Content {
                     record.is_copy = record.template.is_empty();
                 }
                 service.release.app.app = target::app_name(&app_label(&format!("{}-{name}", project.app)))?;
+                service.is_copy = true;
                 service.rename_secrets(project.app.as_str())?;
                 detach(Arc::make_mut(&mut service.release.spec), &project.app);
             } else if let Some(present) = members.get(name) {
@@ -287,7 +293,11 @@ impl Service {
                 &SecretValue::new(hex::decode(value).map_err(internal)?),
             )?;
         }
-        let mut spec = AppSpec::clone(&self.release.spec);
+        if !self.is_copy {
+            databases::attach(transaction, &self.release);
+        }
+        let present = transaction.state().with_present_databases(&self.release);
+        let mut spec = present.unwrap_or_else(|| AppSpec::clone(&self.release.spec));
         for secret in spec.secrets_mut() {
             *secret = newest(transaction.state(), project, secret.name.as_str())?;
         }

@@ -2,7 +2,7 @@
 //! their steps, and `content.rs` saves and installs everything but the volumes.
 
 mod content;
-mod copies;
+mod databases;
 mod effects;
 mod index;
 mod order;
@@ -12,7 +12,7 @@ pub(super) mod scheduled;
 pub(super) use effects::perform;
 pub(super) use order::latest_rollout;
 
-use super::start::check_size;
+use super::start::{check_size, with_warnings};
 use crate::public::dry_runs::{forecast, stored_work};
 use crate::public::projects::record::{self, project_key};
 use crate::{Api, Fault, auth};
@@ -25,9 +25,10 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::project::{ProjectBackup, path};
 use nodectl_model::command::Action;
+use nodectl_model::finding::Finding;
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::operation::{Operation, Plan, ProjectData, SwapTarget, VolumeSwap};
-use nodectl_operations::backups::project::{catalogue, stored};
+use nodectl_operations::backups::project::{catalogue, describe_moment, stored};
 use nodectl_operations::project_data;
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
@@ -94,7 +95,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
         let mut content = Content::load(self, &state, &source, &backup.id)?;
         content.retarget(&state, &source, &target)?;
         if target != source && !request.share_databases {
-            copies::check_databases(&state, &content)?;
+            databases::check_copy(&state, &content)?;
         }
         let mut plan = plan_restore(&state, &target, &content, backup);
         plan.needs_urls =
@@ -117,6 +118,11 @@ impl v1::project_backups_server::ProjectBackups for Api {
         let undeleted = prepare::replaced_volumes(&state, &target, &mut plan, request.partial)?;
         let swap = Box::pin(prepare::swap(self, &state, &target, &plan.backup, targets, &request)).await?;
         plan.swap = Some(VolumeSwap { undeleted, ..swap });
+
+        if self.is_dry_run {
+            let lines = describe_moment(&state, &target, &plan.backup);
+            forecast::add_findings(&Vec::from_iter(lines.iter().map(|line| Finding::of_note(&target, line))));
+        }
 
         let apps: Vec<AppName> = plan.services.values().chain(&plan.removed).cloned().collect();
         let started = self.start_project_operation(&target, plan, &content).await?;
@@ -190,7 +196,8 @@ impl Api {
         let plan = Plan::ProjectData(Box::new(plan));
         check_size(&self.store.view().state, &plan, content.services.len())?;
         let input = content.encode()?;
-        Ok(Response::new(self.start_operation(Some(&project.tenant), plan, &input).await?))
+        let started = self.start_operation(Some(&project.tenant), plan, &input).await?;
+        Ok(Response::new(with_warnings(started, databases::omissions(&self.store.view().state, content))))
     }
 
     /// Installs and starts the releases in a copy of the state, so that a refusal comes before anything stops. That
