@@ -9,6 +9,7 @@ use std::fmt::Display;
 
 /// The codes that are known outside their rule. A code never changes, because scripts accept findings by it.
 pub mod code {
+    pub const COPIED_PASSWORD: &str = "copied-password";
     pub const DEFAULTS: &str = "defaults";
     pub const EXPOSED_ROUTE: &str = "exposed-route";
     pub const FORECAST: &str = "forecast";

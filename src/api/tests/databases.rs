@@ -197,6 +197,27 @@ async fn import_keeps_an_attached_database_and_setting_its_variable_warns() {
 }
 
 #[tokio::test]
+async fn new_password_needs_consent_if_an_attached_app_has_its_own_copy() {
+    let world = world().await;
+    create(&world, "postgres", "main").await;
+    world.deployed("app = 'shop'\ndatabases = ['main']").await;
+    let url = variable(&world, "DATABASE_URL").unwrap();
+    let request = v1::SetAppSecretRequest {
+        app: "shop".into(),
+        variable: "REPORTS_URL".into(),
+        value: format!("{url}&application_name=reports").into(),
+        roll: Some(v1::RollRequest { deploy: true, ..Default::default() }),
+        ..Default::default()
+    };
+    v1::edits_client::EditsClient::new(world.channel.clone()).set_secret(request).await.unwrap();
+    world.settle();
+
+    let request = v1::ChangeDatabasePasswordRequest { name: "main".into(), ..Default::default() };
+    let mut admin = v1::database_admin_client::DatabaseAdminClient::new(world.channel.clone());
+    assert_refused(admin.change_password(request).await, "the password of main in REPORTS_URL, and");
+}
+
+#[tokio::test]
 async fn manifest_names_databases_and_their_variables() {
     let world = world().await;
     for (engine, name) in [("postgres", "main"), ("postgres", "stats"), ("valkey", "cache")] {

@@ -1,6 +1,7 @@
 //! The DatabaseAdmin service. A change of a user is a few statements; the other calls start operations.
 
 use super::find;
+use super::login_copies::unmarked_previous_data;
 use super::show::user_to_wire;
 use super::sql::Session;
 use crate::{Api, Fault, StoreError, tenant};
@@ -45,7 +46,8 @@ impl v1::database_admin_server::DatabaseAdmin for Api {
         &self,
         request: Request<v1::ChangeDatabasePasswordRequest>,
     ) -> Reply<v1::Operation> {
-        self.start_password_change(request.into_inner()).await.map(Response::new)
+        let is_confirmed = self.is_confirmed(&request);
+        Box::pin(self.start_password_change(request.into_inner(), is_confirmed)).await.map(Response::new)
     }
 
     async fn list_users(
@@ -113,6 +115,14 @@ impl Api {
                         .into(),
                 );
             }
+
+            for previous in unmarked_previous_data(&self.store.view().state, &database) {
+                if let Err(error) =
+                    Box::pin(self.revoke_same_login(&previous, &request.user, digest, change)).await
+                {
+                    warnings.push(format!("the old password may still work in {}: {error}", previous.key));
+                }
+            }
         }
 
         let url = |host: String| match change {
@@ -124,6 +134,25 @@ impl Api {
             url: url(database.host()),
             replica_url: url(database.replica_host()),
         })
+    }
+
+    /// Repeats a revocation in another database, if its user has the password with this `digest` there too.
+    async fn revoke_same_login(
+        &self,
+        other: &Database,
+        user: &str,
+        digest: Option<&str>,
+        change: UserChange,
+    ) -> Result<(), Fault> {
+        let session = Session::await_primary(self, other).await?;
+        let catalog: Catalog = session.query(&Catalog::query()).await?;
+        if digest.is_none() || catalog.password_digests.get(user).map(String::as_str) != digest {
+            return Ok(());
+        }
+
+        let password = hex::encode(clock::random_bytes::<16>());
+        execute(session, catalog.plan(other.key.app.as_str(), user, change, &password)?).await?;
+        self.record_revocation(other, user, digest, change).await
     }
 
     /// Keeps a restore, and the previous data, from accepting the old password. It comes last, because it needs a quorum.

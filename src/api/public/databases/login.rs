@@ -133,7 +133,7 @@ impl Api {
     }
 }
 
-fn check_changeable(database: &Database) -> Result<(), Fault> {
+pub(crate) fn check_changeable(database: &Database) -> Result<(), Fault> {
     let key = &database.key;
     if database.engine != Engine::Postgres {
         return Err(Fault::Invalid(format!("{key} is a Valkey database, whose password cannot be changed")));

@@ -148,6 +148,12 @@ fn authorize(method: &str, names_tenant: bool) -> Result<Call, Status> {
 }
 
 impl Api {
+    /// Whether the request is a dry run, or follows one that a person has seen. The access layer has then compared
+    /// its fingerprint.
+    pub(crate) fn is_confirmed<T>(&self, request: &Request<T>) -> bool {
+        self.is_dry_run || request.metadata().contains_key(nodectl_proto::raw::PLAN_KEY)
+    }
+
     async fn try_on_copy(
         &self,
         call: Arc<Call>,

@@ -1,13 +1,18 @@
 //! Starts the change of a database's password, and keeps its logins. `operations::database::password` has its steps.
 
-use super::start::check_size;
+use super::start::{check_size, with_warnings};
 use crate::public::databases::find;
+use crate::public::databases::login::check_changeable;
+use crate::public::databases::login_copies::unmarked_previous_data;
 use crate::public::databases::sql::Session;
+use crate::public::dry_runs::forecast;
+use crate::public::workloads::rollout::rules;
 use crate::{Api, Fault, tenant};
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
-use nodectl_model::database::APP_USER;
 use nodectl_model::database::users::login::TEMPORARY_USER_PREFIX;
+use nodectl_model::database::{APP_USER, Database};
+use nodectl_model::finding::Finding;
 use nodectl_model::operation::{DatabasePassword, Operation, Plan};
 use nodectl_operations::database::password::apps_with_login;
 use nodectl_operations::effect;
@@ -40,25 +45,52 @@ impl Api {
     pub(crate) async fn start_password_change(
         &self,
         request: v1::ChangeDatabasePasswordRequest,
+        is_confirmed: bool,
     ) -> Result<v1::Operation, Status> {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let database = find(&state, &tenant, &request.name)?;
-        let plan = Plan::DatabasePassword(DatabasePassword {
-            database: database.key.app.clone(),
-            database_id: database.id.clone(),
-            revokes_first: request.now,
-            changed_at: None,
-        });
-        if let Some(active) = self.join_operation(&state, Some(&tenant), &plan).await? {
+        if let Some(active) = self.join_operation(&state, Some(&tenant), &plan(database, request.now)).await?
+        {
             return Ok(active);
         }
 
-        self.check_login_change(&state, database).await?;
-        check_size(&state, &plan, apps_with_login(&state, database).len())?;
+        check_changeable(database)?;
+        let findings = self.copied_passwords(&state, database)?;
+        forecast::add_findings(&findings);
+        let mut warnings = Vec::new();
+        if !is_confirmed {
+            rules::admit(&findings, &request.accepted_findings)?;
+            warnings.extend(findings.iter().map(Finding::sentence));
+        }
+        let started = self.change_password_of(&state, database, request.now).await?;
+
+        let password = self.database_login(&state, database)?.password;
+        for previous in unmarked_previous_data(&state, database) {
+            if !self.database_login(&state, &previous).is_ok_and(|login| login.password == password) {
+                continue;
+            }
+            let key = &previous.key;
+            warnings.push(match Box::pin(self.change_password_of(&state, &previous, request.now)).await {
+                Ok(other) => format!("{key} has the same password, which operation {} replaces", other.id),
+                Err(error) => format!("the old password goes on working in {key}: {error}"),
+            });
+        }
+        Ok(with_warnings(started, warnings))
+    }
+
+    async fn change_password_of(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        revokes_first: bool,
+    ) -> Result<v1::Operation, Fault> {
+        let plan = plan(database, revokes_first);
+        self.check_login_change(state, database).await?;
+        check_size(state, &plan, apps_with_login(state, database).len())?;
         Session::await_primary(self, database).await?;
 
-        let v1::DatabaseLogin { user, password } = self.database_login(&state, database)?;
+        let v1::DatabaseLogin { user, password } = self.database_login(state, database)?;
         let logins = Logins {
             previous: Login { user, password },
             temporary: Login::generate(format!(
@@ -68,8 +100,17 @@ impl Api {
             new: Login::generate(APP_USER.to_owned()),
         };
         let input = Zeroizing::new(serde_json::to_vec(&logins).expect("logins have a JSON form"));
-        Ok(self.start_operation(Some(&tenant), plan, &input).await?)
+        self.start_operation(Some(&database.key.tenant), plan, &input).await
     }
+}
+
+fn plan(database: &Database, revokes_first: bool) -> Plan {
+    Plan::DatabasePassword(DatabasePassword {
+        database: database.key.app.clone(),
+        database_id: database.id.clone(),
+        revokes_first,
+        changed_at: None,
+    })
 }
 
 pub(super) fn read_login(

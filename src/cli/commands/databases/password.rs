@@ -8,6 +8,7 @@ use crate::failure::from_status;
 use crate::output::{Out, OutputArguments};
 use clap::Args;
 use nodectl_model::database::users::{UserChange, parse_user};
+use nodectl_model::finding::code;
 use nodectl_proto::v1::ChangeDatabasePasswordRequest;
 use std::process::ExitCode;
 
@@ -22,6 +23,9 @@ pub struct PasswordArguments {
     /// Replace the password of this `db user` instead, at once, and print its URL
     #[arg(long, value_parser = parse_user)]
     user: Option<String>,
+    /// Change it even if an attached app has its own copy of the password, which stops working
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -34,7 +38,13 @@ pub async fn run(args: PasswordArguments, client: &Client) -> anyhow::Result<Exi
             .map(|()| ExitCode::SUCCESS);
     }
 
-    let message = ChangeDatabasePasswordRequest { tenant: String::new(), name: name.clone(), now: args.now };
+    let accepted_findings = Vec::from_iter(args.yes.then(|| code::COPIED_PASSWORD.to_owned()));
+    let message = ChangeDatabasePasswordRequest {
+        tenant: String::new(),
+        name: name.clone(),
+        now: args.now,
+        accepted_findings,
+    };
     let reply = admin_service(client).await?.change_password(request_within(message, DEPLOY_WITHIN)).await;
     follow(&out, client, reply.map_err(from_status)?.into_inner()).await?;
 

@@ -203,7 +203,7 @@ fn change_password(form: &mut Form) -> Declared {
     let name = form.subject("Change", "name", "db password");
     form.title = format!("Change the password of {name}");
     let now = form.switch("--now", "Revoke the old password first");
-    let request = v1::ChangeDatabasePasswordRequest { tenant: String::new(), name, now };
+    let request = v1::ChangeDatabasePasswordRequest { name, now, ..Default::default() };
     Ok(operate(rpc::database_admin::CHANGE_PASSWORD, request, "Started"))
 }
 

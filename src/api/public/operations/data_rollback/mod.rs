@@ -14,7 +14,6 @@ use nodectl_model::backup::restore_point::RestorePoint;
 use nodectl_model::ids::{AppKey, AppName, ReleaseNumber};
 use nodectl_model::operation::{DataRollback, Operation, Plan, ProjectData, SwapTarget, VolumeSwap};
 use nodectl_operations::{Reply, project_data};
-use nodectl_proto::raw::PLAN_KEY;
 use nodectl_proto::v1;
 use prost::Message;
 use std::collections::BTreeSet;
@@ -31,8 +30,8 @@ impl v1::data_rollbacks_server::DataRollbacks for Api {
     }
 
     async fn start(&self, request: Request<v1::RollbackRequest>) -> Result<Response<v1::Operation>, Status> {
-        // The access layer has compared the fingerprint, whose plan names the point.
-        let is_confirmed = self.is_dry_run || request.metadata().contains_key(PLAN_KEY);
+        // Its plan names the point.
+        let is_confirmed = self.is_confirmed(&request);
         let request = request.into_inner();
         let (app, plan, _) = Box::pin(self.plan_data_rollback(&request)).await?;
         if request.restore_point.is_empty() && !is_confirmed {
