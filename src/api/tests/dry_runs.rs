@@ -131,6 +131,40 @@ async fn drain_and_move_give_the_same_warning_about_files_outside_volumes() {
 }
 
 #[tokio::test]
+async fn removal_of_a_node_with_a_volume_needs_a_consent_or_a_confirmed_plan() {
+    use nodectl_model::cluster::node::NodeStatus;
+
+    for way in ["force", "accept", "plan"] {
+        let world = World::new().await;
+        world.propose(Action::SetNodeMode {
+            node: NodeId(1),
+            cordoned: Some(true),
+            draining: None,
+            drain_deadline: None,
+            drain_parallel: None,
+        });
+        let name = NodeName::new("node-2").unwrap();
+        world.propose(Action::RegisterNode(NodeFacts { id: NodeId(2), name, raft_id: None, ..node_facts() }));
+        world.deployed("app = 'shop'\n[process.web]\nvolumes = ['data:/data']").await;
+        world.propose(Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down });
+
+        let mut nodes = v1::nodes_client::NodesClient::new(world.channel.clone());
+        let plain = v1::RemoveNodeRequest { node: "node-2".into(), ..Default::default() };
+        let refusal = nodes.remove(plain.clone()).await.unwrap_err();
+        assert!(refusal.message().contains("--accept stranded-volume:shop/data.1"), "{refusal}");
+
+        let accepted_findings = vec!["stranded-volume".to_owned()];
+        let request = match way {
+            "force" => tonic::Request::new(v1::RemoveNodeRequest { force: true, ..plain }),
+            "accept" => tonic::Request::new(v1::RemoveNodeRequest { accepted_findings, ..plain }),
+            _ => confirming(&dry_run(&world, rpc::nodes::REMOVE, plain.clone()).await.unwrap(), plain),
+        };
+        nodes.remove(request).await.unwrap();
+        assert!(!world.store.state().nodes.contains_key(&NodeId(2)), "{way}");
+    }
+}
+
+#[tokio::test]
 async fn fingerprint_changes_with_a_deploy_but_not_with_a_restart() {
     let world = World::new().await;
     world.deployed(SHOP).await;

@@ -22,7 +22,8 @@ async fn dead_node_is_removed_at_every_level_below_the_floor() {
         });
         world.store.refuses_newer_fields.store(true, Relaxed);
 
-        let mut request = tonic::Request::new(v1::RemoveNodeRequest { node: "dead".into(), leaving: false });
+        let mut request =
+            tonic::Request::new(v1::RemoveNodeRequest { node: "dead".into(), ..Default::default() });
         request.metadata_mut().insert(REQUEST_ID_KEY, "first".parse().unwrap());
         let removed = NodesClient::new(world.channel.clone()).remove(request).await;
 

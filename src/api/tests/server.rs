@@ -245,7 +245,7 @@ async fn leaving_with_an_unknown_outcome_succeeds_only_if_the_node_was_told_of_i
     let world = World::new().await;
     world.store.loses_outcomes.store(true, Ordering::Relaxed);
     let mut nodes = v1::nodes_client::NodesClient::new(world.channel.clone());
-    let leave = || v1::RemoveNodeRequest { node: "node-1".into(), leaving: true };
+    let leave = || v1::RemoveNodeRequest { node: "node-1".into(), leaving: true, ..Default::default() };
     assert_eq!(nodes.remove(leave()).await.expect_err("unknown").code(), Code::Unavailable);
 
     *world.host.removed.lock().unwrap() = Some(nodectl_model::ids::NodeId(1));

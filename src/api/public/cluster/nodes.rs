@@ -6,12 +6,12 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Attribute;
 use nodectl_model::cluster::addresses::DETECTED_LABEL;
 use nodectl_model::cluster::disposable;
-use nodectl_model::cluster::node::Node;
+use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::serving::{ADDRESS_LABEL, parse_addresses};
 use nodectl_model::instance::Instance;
-use nodectl_model::inventory::Removal;
+use nodectl_model::inventory::{self, Removal};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
 use nodectl_scheduler::explain;
@@ -114,11 +114,24 @@ impl v1::nodes_server::Nodes for Api {
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeReply>, Status> {
+        let is_confirmed = self.is_confirmed(&request);
         let request = request.into_inner();
         let view = self.view(false).await?;
-        let node = find(&view.state, &request.node)?.id;
-        if self.is_dry_run {
-            forecast::add_findings(&view.state.losses(&Removal::Node(node), view.state.now));
+        let found = find(&view.state, &request.node)?;
+        let node = found.id;
+
+        let losses = view.state.losses(&Removal::Node(node), view.state.now);
+        forecast::add_findings(&losses);
+        // `apply` refuses to remove a node that is up, whatever the consent.
+        let may_go = request.leaving || found.status != NodeStatus::Up;
+        if may_go
+            && !is_confirmed
+            && !request.force
+            && let Some(refusal) = inventory::refusal(&losses, &request.accepted_findings, "--yes")
+        {
+            return Err(
+                Fault::Conflict(format!("{refusal} (nodectl 0.9 or later; `force` in the API)")).into()
+            );
         }
 
         let action = Action::RemoveNode { node, leaving: request.leaving };

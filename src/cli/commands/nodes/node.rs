@@ -332,7 +332,12 @@ pub async fn remove(args: NodeRmArguments, client: Client) -> anyhow::Result<()>
     let status = client.cluster().await?.status(request(ClusterStatusRequest {})).await;
     let nodes = status.map(|status| status.into_inner().nodes).unwrap_or_default();
 
-    let message = RemoveNodeRequest { node: args.node.clone(), leaving: false };
+    let message = RemoveNodeRequest {
+        node: args.node.clone(),
+        leaving: false,
+        force: args.yes,
+        accepted_findings: args.accept.clone(),
+    };
     let mut consent = confirm::Consent::default();
     // The server refuses to remove a node that is up, whatever the consent.
     let mut listed = nodes.iter().filter_map(|view| view.node.as_ref());

@@ -58,7 +58,7 @@ fn remove_dead_node(form: &mut Form) -> Declared {
     let node = form.subject("Remove", "node", "node rm");
     form.confirm_by_typing(&node);
     let outcome = Outcome::Moved(format!("Removed {node}."), "/ui/nodes".to_owned());
-    Ok(call(rpc::nodes::REMOVE, v1::RemoveNodeRequest { node, leaving: false }, |_| outcome))
+    Ok(call(rpc::nodes::REMOVE, v1::RemoveNodeRequest { node, ..Default::default() }, |_| outcome))
 }
 
 fn undo(form: &mut Form) -> Declared {
