@@ -145,6 +145,7 @@ pub async fn run(mut args: ApplyArguments, client: Client) -> anyhow::Result<Exi
         summary.show(&out)?;
         let given = Answers { yes: args.yes, ..args.answers() };
         plan.deploys().for_each(|plan| consent::show_needed(&out, plan, &given));
+        plan.show_needed_resets(&out, &given);
         let unplaced: Vec<&str> =
             plan.deploys().flat_map(|plan| &plan.unplaced).map(String::as_str).collect();
         if unplaced.is_empty() || args.yes {

@@ -14,6 +14,7 @@ use super::order::{self, ManifestFile};
 use super::selection;
 use super::step::{self, Earlier, Step};
 use crate::client::Client;
+use crate::commands::deployments::consent;
 use crate::commands::deployments::deploy::DeployArguments;
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::frontend::Driver;
@@ -257,6 +258,15 @@ impl Plan {
             removals.extend(names.map(|name| Removal { name, before: String::new(), path: Vec::new() }));
         }
         removals
+    }
+
+    /// For a dry run: says how a script consents to the settings that would be reset.
+    pub fn show_needed_resets(&self, out: &Out, given: &Answers) {
+        let mut open = losses::resets(&self.file, &self.changes);
+        open.retain(|finding| !given.yes && finding.lacks_consent(&given.accepted));
+        if !open.is_empty() {
+            out.note(format!("{FILE_NAME} needs consent: {}", consent::advice(given, &open)));
+        }
     }
 
     /// As a deploy does, asks a person before anything is removed.
