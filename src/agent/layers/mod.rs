@@ -85,17 +85,22 @@ pub fn keep(host: Host, mut views: watch::Receiver<Assignments>) -> impl Future<
             // Listed before the view is read, so that the view is not older than a layer's instance.
             let layers = host.layer_trash().list();
             let mut deleted = unwanted(&layers, &views.borrow_and_update(), clock::now());
+            let mut to_report = Vec::new();
             if deleted.is_empty() && !layers.is_empty() && is_low_on_space(host.volumes().data_dir()) {
                 deleted = evicted(&layers, host.volumes().may_empty_trash(), clock::now());
+                to_report.extend(views.borrow().deleted_volumes().filter(|record| {
+                    is_trash_name(&record.key.name) && deleted.contains(&record.created_at)
+                }));
             }
 
-            let host = host.clone();
-            let remove = move || host.layer_trash().remove(|kept| deleted.contains(&kept.layer.kept_at));
+            let remover = host.clone();
+            let remove = move || remover.layer_trash().remove(|kept| deleted.contains(&kept.layer.kept_at));
             let result = tokio::task::spawn_blocking(remove).await.unwrap_or_else(|panic| Err(panic.into()));
             if let Some(error) = result.as_ref().err().filter(|_| !was_failing) {
                 tracing::warn!(%error, "could not delete a layer from the trash; retrying");
             }
             was_failing = result.is_err();
+            host.volumes().evicted().extend(to_report);
 
             let changed = tokio::time::timeout_at(clock::next_tick(CHECK_INTERVAL), views.changed()).await;
             if matches!(changed, Ok(Err(_))) {
