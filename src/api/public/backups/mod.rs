@@ -17,12 +17,14 @@ mod store;
 pub(crate) use show::{explain, explain_removed, overview};
 
 use super::scope::Scope;
+use crate::public::cluster::backup::describe_omitted_artifact;
 use crate::{Api, Fault};
 use nodectl_base::background::Tasks;
 use nodectl_controller::backups::operation::Operation;
 use nodectl_controller::backups::series::Series;
 use nodectl_controller::backups::{Access, Backups, Outcome, Runner};
 use nodectl_controller::leader;
+use nodectl_images::registry::catalog;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backup::Subject;
@@ -76,7 +78,7 @@ impl v1::backups_server::Backups for Api {
             let view =
                 show::series(&state, &Series::of(&state, &store, &subject, now_ms), request.latest_only);
             match subject {
-                Subject::Cluster => reply.cluster = Some(view),
+                Subject::Cluster => reply.cluster = Some(with_omitted_artifacts(&state, view)),
                 Subject::Volume(_) => reply.volumes.push(view),
             }
         }
@@ -197,4 +199,17 @@ impl Runner for Api {
             tracing::warn!(volume = %record.key, %error, "could not delete an unused copy of a volume");
         }
     }
+}
+
+/// A scheduled backup has no other place to say what it lacks.
+fn with_omitted_artifacts(state: &ClusterState, mut view: v1::BackupSeries) -> v1::BackupSeries {
+    let names = catalog::artifacts(state);
+    if let Some(first) = names.first() {
+        let separator = if view.warning.is_empty() { "" } else { "; " };
+        view.warning += &format!("{separator}{}", describe_omitted_artifact(first));
+    }
+    if names.len() > 1 {
+        view.warning += &format!(" (`nodectl backups run --cluster` names all {})", names.len());
+    }
+    view
 }

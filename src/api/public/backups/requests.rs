@@ -2,6 +2,7 @@
 
 use super::select::Selector;
 use super::show;
+use crate::public::cluster::backup::describe_omitted_artifact;
 use crate::public::cluster::nodes;
 use crate::public::dry_runs::{forecast, stored_work};
 use crate::public::workloads::storage::layer_files::mounts_any;
@@ -13,6 +14,7 @@ use nodectl_controller::backups::restore::{self, Plan, find_backup};
 use nodectl_controller::backups::retention::reached_manual_limit;
 use nodectl_controller::backups::series::Series;
 use nodectl_controller::backups::{is_reading_store, take_group};
+use nodectl_images::registry::catalog;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::{Store, Subject};
@@ -152,6 +154,10 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
     let has_cluster = state.backs_up_state_to(&store);
     if selector.sees_cluster && selector.app.is_some() && has_cluster && is_outdated {
         subjects.insert(0, Subject::Cluster);
+    }
+
+    if subjects.contains(&Subject::Cluster) {
+        plan.notes.extend(catalog::artifacts(state).iter().map(|name| describe_omitted_artifact(name)));
     }
 
     while !subjects.is_empty() {

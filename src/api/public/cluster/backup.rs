@@ -50,6 +50,11 @@ pub(super) fn header(state: &ClusterState, node: &str, at: Timestamp) -> v1::Bac
     }
 }
 
+/// For an export and for the store's backup of the cluster alike.
+pub(crate) fn describe_omitted_artifact(name: &str) -> String {
+    format!("the backup lacks {name}, which is no image: push it again after a restore")
+}
+
 impl Api {
     pub(crate) async fn make_backup(
         &self,
@@ -90,9 +95,7 @@ impl Api {
                     api.write_images(body, &view.state)?;
                     for name in catalog::artifacts(&view.state) {
                         let report = report.get_or_insert_default();
-                        report.warnings.push(format!(
-                            "the backup lacks {name}, which is no image: push it again after a restore"
-                        ));
+                        report.warnings.push(describe_omitted_artifact(&name));
                         report.missing.push(name);
                     }
                 }
