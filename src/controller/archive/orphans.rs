@@ -13,19 +13,32 @@ use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::database_job::Work;
 use nodectl_proto::v1::{self, BackupJobFailure, StoredSnapshot};
 use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// The pause between passes while a purged tenant may still have backups.
-const PURGE_INTERVAL: Duration = Duration::from_secs(20);
+/// The pause between passes while a purged tenant may still have backups. It doubles, because a command waits at first.
+const PURGE_PAUSE_MIN: Duration = Duration::from_secs(1);
+const PURGE_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 impl Archiver {
     /// Lets `duration` pass, but does not keep a purge waiting that long.
     pub(super) async fn purge_for(&self, duration: Duration) {
-        for _ in 0..duration.as_secs() / PURGE_INTERVAL.as_secs() {
-            tokio::time::sleep(PURGE_INTERVAL).await;
-            let is_wanted = self.store.view().state.purged_tenants().next().is_some();
-            if is_wanted && let Err(error) = self.expire_orphans().await {
+        let deadline = Instant::now() + duration;
+        let mut watch = self.store.watch();
+        let mut pause = PURGE_PAUSE_MIN;
+        while Instant::now() < deadline {
+            if self.store.view().state.purged_tenants().next().is_none() {
+                pause = PURGE_PAUSE_MIN;
+                if let Ok(None) = timeout_at(deadline, watch.changed()).await {
+                    sleep_until(deadline).await;
+                }
+                continue;
+            }
+
+            if let Err(error) = self.expire_orphans().await {
                 tracing::warn!(%error, "could not delete the archives of purged tenants");
             }
+            sleep(pause).await;
+            pause = (pause * 2).min(PURGE_PAUSE_MAX);
         }
     }
 

@@ -54,6 +54,19 @@ impl ClusterState {
         self.settings_under(PURGED).map(|(directory, _)| directory)
     }
 
+    /// Whether the backups of a tenant of this name are still to be deleted.
+    pub fn is_purging(&self, name: &TenantName) -> bool {
+        self.purged_tenants()
+            .any(|directory| directory.rsplit_once('.').is_some_and(|it| it.0 == name.as_str()))
+    }
+
+    /// Whether the cluster knows of backups of the tenant with this name and time of creation.
+    pub fn has_backups_of(&self, name: &TenantName, created_at: Timestamp) -> bool {
+        let is_own = |path: &str| creation_in(path, name) == Some(created_at);
+        self.repository_paths().any(is_own)
+            || self.recorded_archives().any(|(_, archive)| is_own(&archive.path))
+    }
+
     /// The changes that forget those of the `purged` tenants that have no backups left. `archives` are the paths that
     /// the store has, as of a time when they were purged already.
     pub fn finished_purges(&self, purged: &[String], archives: &[String]) -> Vec<SettingChange> {

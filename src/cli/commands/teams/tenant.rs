@@ -3,7 +3,7 @@
 use super::grants;
 use super::limits::LimitArguments;
 use super::user::RoleArgument;
-use crate::client::{Client, request};
+use crate::client::{Client, request, request_within};
 use crate::commands::nodes::{enrol, token};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
@@ -14,6 +14,10 @@ use nodectl_model::finding::Finding;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, self_service_client::SelfServiceClient, tenants_client::TenantsClient};
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// A purge waits up to two minutes for the deletion of the backups.
+const REMOVE_WITHIN: Duration = Duration::from_mins(3);
 
 #[derive(Subcommand, Debug)]
 pub enum TenantVerb {
@@ -190,14 +194,16 @@ async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
             )
             .await?;
         }
-        SelfServiceClient::new(channel).remove_tenant(consent.attach(request(message))).await
+        SelfServiceClient::new(channel)
+            .remove_tenant(consent.attach(request_within(message, REMOVE_WITHIN)))
+            .await
     } else {
         let message = v1::RemoveTenantRequest { name: args.name.clone(), purge: args.purge };
         if is_asked {
             consent = confirm::plan(client, rpc::tenants::REMOVE, &message, &question, confirm::no_warnings)
                 .await?;
         }
-        TenantsClient::new(channel).remove(consent.attach(request(message))).await
+        TenantsClient::new(channel).remove(consent.attach(request_within(message, REMOVE_WITHIN))).await
     };
 
     let findings = reply.map_err(from_status)?.into_inner().findings;
