@@ -68,6 +68,8 @@ pub enum Bug {
     AcceptsImport,
     /// A suspended app gives up its quota and its places.
     SuspendsLikeStop,
+    /// A node leaves with its trash, and asks for no consent, as in version 0.8.
+    LeavesWithTrash,
 }
 
 #[cfg(debug_assertions)]

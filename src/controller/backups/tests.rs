@@ -8,6 +8,7 @@ mod retention;
 mod schedule;
 mod selection;
 mod store;
+mod week;
 
 use super::operation::{Operation, Task, enqueue};
 use super::plan::{Job, Work, plan};

@@ -9,6 +9,7 @@ use crate::app::volume::trash::DeletedVolume;
 use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::finding::{Finding, Means, code};
 use crate::ids::{NodeId, TenantName};
+use crate::planted::{Bug, is_planted};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -196,7 +197,8 @@ impl ClusterState {
     }
 
     fn is_superseded(&self, copy: &DataCopy, deleted: &DeletedVolume) -> bool {
-        !copy.is_guaranteed && !copy.is_last && self.has_successor(deleted)
+        is_planted(Bug::LeavesWithTrash)
+            || !copy.is_guaranteed && !copy.is_last && self.has_successor(deleted)
     }
 
     /// Whether its data lived on elsewhere: it is the original of a move, or a former member of a database.

@@ -1,4 +1,4 @@
-//! The five invariants of operations, checked after every commit and at the end of a run.
+//! The invariants of operations, checked after every commit and at the end of a run.
 //!
 //! | Name | Invariant |
 //! |---|---|
@@ -7,6 +7,7 @@
 //! | `all_or_nothing` | An operation ends done or undone. It waits for a person only after a loss. |
 //! | `happened` | An operation that is done has had its effect, and the apps that it stopped serve. |
 //! | `last_copy` | Data that exists once is deleted only at a user's request. |
+//! | `kept` | A copy in the inventory ends before its expiry only with a consent that names it. |
 
 use super::Operations;
 use super::apps::{SHOP, image_of};
@@ -92,6 +93,9 @@ impl Operations {
         }
         self.check_promises(after, by);
         self.check_rows(before, after);
+        if let Some(message) = self.find_ended_copy(before, after, by, action) {
+            self.checks.fail("kept", message);
+        }
         self.checks.interrupted.retain(|(app, process), since| {
             let mut new = after.instances_of(app).filter(|it| it.id > since.last_instance);
             // A suspension can end before the scheduler has stopped the instance.

@@ -11,6 +11,7 @@ mod checks;
 pub mod commands;
 mod disks;
 mod effects;
+mod inventory;
 pub mod plans;
 mod promises;
 mod table;

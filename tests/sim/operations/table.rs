@@ -136,6 +136,27 @@ fn table_notices_planted_bugs() {
 }
 
 #[test]
+#[cfg(debug_assertions)]
+fn leave_keeps_the_trash_and_the_inventory_notices_one_that_does_not() {
+    use nodectl_model::planted::{Bug, plant};
+    let mut run = Run::new(Kind::Backup);
+    for command in [Command::Stop, Command::RemoveVolume] {
+        run.finish().unwrap();
+        assert!(run.send(command, SERVICES[1]), "{command:?}");
+    }
+
+    for (bug, expected) in [(None, None), (Some(Bug::LeavesWithTrash), Some("kept"))] {
+        let mut run = run.clone();
+        plant(bug);
+        run.operations.start(&mut run.cluster, Kind::Leave(HOME)).unwrap();
+        let violation = run.finish().err();
+        plant(None);
+        assert_eq!(violation.as_ref().map(|it| it.invariant), expected, "{violation:?}");
+        assert!(!run.cluster.state.nodes.contains_key(&HOME));
+    }
+}
+
+#[test]
 fn table_has_every_step_and_every_action() {
     let steps = MOMENTS.iter().filter_map(|run| run.record().step());
     assert_eq!(

@@ -17,7 +17,7 @@ impl Cluster {
     }
 
     /// The new store is empty.
-    fn change_store(&mut self, store: Store) {
+    pub(super) fn change_store(&mut self, store: Store) {
         self.world.advance(Duration::from_secs(60));
         self.snapshots.clear();
         self.store = Store { set_at_ms: self.world.now.unix_ms, ..store };
