@@ -115,7 +115,7 @@ fn restore_can_be_undone_under_disk_pressure_and_one_without_room_offers_a_way()
         owner.server.shell("yes | head -c 10M >d1/volumes/team/decoy/data.1/data/film");
         owner.run("nodectl volume rm decoy/data");
         fill_disk(&owner.server, 89);
-        owner.server.wait_for("--tenant team volume ls --deleted", "no longer on its node's disk");
+        owner.server.wait_for("--tenant team events", "decoy/data.1 was deleted from the trash early");
         fill_disk(&owner.server, 50);
         owner.run(&printed_command(&restored, "undelete"));
         owner.wait_for_rows("unsaved");
