@@ -10,6 +10,7 @@ from pathlib import Path
 from app import mounts, write_catalogue, write_compose_file, write_image, write_source
 from failure import Rule, Violation
 from forge import BRANCH, Forge, Repository, commit_all
+from inventory import DATA_VERBS, Inventory
 from model import Prediction
 from node import Node, wait_for
 from state import MAIL_KEY, Commit, volume_name
@@ -29,6 +30,7 @@ class Driver:
         self.releases: dict[tuple[int, str], int] = {}
         self.backups: dict[int, str] = {}
         self.former_names: set[str] = set()
+        self.inventory = Inventory(node)
 
         node.run("nodectl", "image", "load", write_image(Path("base.tar")))
         node.run("nodectl", "secret", "set", "mail-key", stdin=MAIL_KEY)
@@ -46,6 +48,8 @@ class Driver:
         self.prediction = prediction
         self.step, self.after = prediction.step, prediction.after
         getattr(self, self.step.method)(*self.step.arguments)
+        if self.step.verb in DATA_VERBS:
+            self.inventory.check()
 
         for name, app in self.after.apps.items():
             if self.step.number in app.history:
@@ -377,3 +381,26 @@ class Driver:
 
     def restart_node(self, signal: str) -> None:
         self.node.restart(signal)
+
+    def leave(self, _data: str) -> None:
+        """A worker joins, gets a volume into its trash, and leaves."""
+        token = self.node.query("user", "token", "add", "--kind=worker")["token"]
+        worker = Node(2 + self.step.number % 250, token)
+        name = f"guest-{self.step.number}"
+        commit = Commit(self.step.value("page"), {"data": "present"})
+        source = write_source(Path("guest"), name, commit)
+
+        self.nodectl("node", "cordon", self.node.name)
+        self.nodectl("deploy", source)
+        self.nodectl("node", "uncordon", self.node.name)
+        self.nodectl("app", "rm", name, "--volumes")
+
+        def is_in_trash() -> bool:
+            listed = self.node.query("volume", "ls", "--deleted")["volumes"]
+            return any(it["volume"] == f"{name}/data.1" for it in listed)
+
+        if not wait_for(is_in_trash):
+            raise Violation(Rule.VISIBLE, f"{name}/data.1 is not in the trash")
+        self.inventory.check()
+        self.nodectl("node", "leave", "--node", worker.name)
+        self.inventory.check()

@@ -9,6 +9,7 @@ class Rule(Enum):
     SECRET = "a secret's value appears in no output, and a withdrawn grant is gone"
     RESTORED = "a restore gives exactly the data of the backup that it names"
     DRIFT = "the check of an earlier export fails once an app has changed"
+    EXPIRY = "a backup or a volume in the trash stays until it expires"
     SUCCEEDS = "a valid command succeeds, and an invalid one fails"
     LASTS = "an accepted command lasts: an operation that began earlier never undoes it"
     RESUMES = "what an operation stops can start again"

@@ -443,3 +443,7 @@ class Rules:
 
     def restart_node(self, _signal: str) -> None:
         require(self.state.apps)
+
+    def leave(self, _data: str) -> None:
+        """The worker comes and goes with an app of its own."""
+        require(self.state.apps)

@@ -95,11 +95,13 @@ FEATURES: dict[str, dict[str, Verb]] = {
     "restarts": {
         "restart": (1, [ANY_APP]),
         "restart-node": (2, [("SIGTERM", "SIGKILL")]),
+        "leave": (1, [("trash",)]),
     },
 }
 VERBS = {name: verb for verbs in FEATURES.values() for name, verb in verbs.items()}
-# These stop or back up a whole project, so the low seeds of CI leave them out.
+# These stop or back up a whole project, or start a node, so the low seeds of CI leave them out.
 SLOW_VERBS = {
+    "leave",
     "project-backup",
     "project-restore",
     "template-change",
