@@ -4,6 +4,7 @@
 mod account;
 mod assets;
 mod buffering;
+mod cache;
 mod connections;
 mod cutover;
 mod endings;
@@ -11,6 +12,7 @@ mod error_pages;
 mod forward_auth;
 mod framing;
 mod gates;
+mod grpc;
 mod health;
 mod inside;
 mod interop;

@@ -43,6 +43,39 @@ fn site_keeps_hashed_files_of_earlier_releases() {
 }
 
 #[test]
+fn site_is_served_from_the_cache_until_it_changes_or_stops() {
+    on_own_network(|| {
+        let project = Project::without_base_image();
+        let cache_status = |path: &str| {
+            let head = get("shop.localhost", path).unwrap().head.to_lowercase();
+            head.lines().find_map(|line| line.strip_prefix("cache-status: ")).unwrap_or_default().to_owned()
+        };
+
+        project.write(
+            "nodectl.toml",
+            "app = 'shop'\nbuild = {static = 'dist', spa = true}\ndeploy.watch = '0s'",
+        );
+        for content in ["first", "second"] {
+            project.write("dist/index.html", content);
+            project.ok("deploy");
+            wait_for_page("/", content);
+            wait_for("a hit", 30, || match cache_status("/") {
+                status if status == "nodectl; hit" => Ok(()),
+                status => Err(status),
+            });
+            assert_eq!(get("shop.localhost", "/").unwrap().body_text(), content);
+        }
+        assert_eq!(["/cart", "/cart"].map(cache_status), ["nodectl; fwd=miss"; 2]);
+
+        project.ok("app stop shop");
+        wait_for("503", 30, || match get("shop.localhost", "/").unwrap().status {
+            503 => Ok(()),
+            status => Err(status.to_string()),
+        });
+    });
+}
+
+#[test]
 fn site_with_a_password_file_is_deployed_only_behind_a_restriction() {
     on_own_network(|| {
         let project = Project::without_base_image();

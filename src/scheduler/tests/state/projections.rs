@@ -55,6 +55,43 @@ fn requests_are_not_queued_for_unready_or_crash_looping_instances() {
 }
 
 #[test]
+fn release_may_be_cached_only_while_it_serves_alone() {
+    let (mut world, [one, _]) = world();
+    let cached =
+        |world: &World| routing_table(&world.state, one).services.values().next().unwrap().cached_release;
+    let settle = |world: &mut World| {
+        for _ in 0..20 {
+            world.all_ready();
+            world.all_gone();
+            let plan = world.plan();
+            world.apply(&plan);
+        }
+    };
+    assert_eq!(cached(&world), None, "the first rollout");
+
+    settle(&mut world);
+    let first = cached(&world).unwrap();
+    assert_eq!([first.number.0, first.watched_until_unix_ms], [1, 0]);
+
+    let mut spec = AppSpec::clone(&world.state.release(&key("shop"), first.number).unwrap().spec);
+    spec.env.insert("A".into(), "1".into());
+    world.deploy("shop", spec, false);
+    assert_eq!(cached(&world), None, "a later rollout");
+
+    settle(&mut world);
+    let second = cached(&world).unwrap();
+    let finished_at = world.state.deployments_of(&key("shop")).last().unwrap().finished_at.unwrap();
+    assert_eq!([second.number.0, second.watched_until_unix_ms], [2, finished_at.unix_ms + 60_000]);
+
+    world.act(Action::SetStopped { app: key("shop"), stopped: true });
+    assert_eq!(cached(&world), None, "stopped");
+    world.act(Action::SetStopped { app: key("shop"), stopped: false });
+    assert_eq!(cached(&world), Some(second));
+    world.act(Action::Scale { app: key("shop"), counts: [(ProcessName::new("web").unwrap(), 0)].into() });
+    assert_eq!(cached(&world), None, "scaled to no instances");
+}
+
+#[test]
 fn service_is_leaving_only_while_no_backend_is_ready() {
     let (mut world, [one, _]) = world();
     make_ready(&mut world);
