@@ -20,6 +20,7 @@ RELEASE = ROOT / "target/release"
 MEASUREMENTS = {
     "proxy": "bench/deployed.py --rounds 7",
     "proxy-hop": "bench/proxy.py --hop --seconds 2 --program {binary}",
+    "sites": "bench/sites.py",
     "blocks": "bench/blocks.py",
     "certificates": "bench/certificates.py",
     "memory": "bench/memory.py",

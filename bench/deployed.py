@@ -231,6 +231,8 @@ def start_proxies() -> Iterator[tuple[Client, list[Proxy]]]:
         stack.enter_context(contextlib.chdir(folder))
         shutil.copytree(common.ROOT / "examples/site", "site")
         Path("site/large.bin").write_bytes(os.urandom(LARGE_BYTES))
+        # The other proxies forward each request, so nodectl must too.
+        Path("site/nodectl.toml").write_text(f'app = "site"\n[[route]]\nhost = "{HOST}"\ncache = false\n')
         request = (
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout site.pem.key -out site.pem "
             f"-days 2 -subj /CN={HOST} -addext subjectAltName=DNS:{HOST}"
