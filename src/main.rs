@@ -69,6 +69,9 @@ fn main() -> ExitCode {
             return nodectl_proxy::main();
         }
         Some(nodectl_model::database::layout::VERB) => return nodectl_database::main(&args[1..]),
+        Some(nodectl_model::database::layout::VALKEY_VERB) => {
+            return nodectl_database::valkey::main(&args[1..]);
+        }
         Some("static-server") => return nodectl_build::static_server_main(args.into_iter().skip(1)),
         Some(nodectl_runtime::trial::SITE_VERB) => return nodectl_node::trial::site_main(&args[1..]),
         Some(upgrade::SUPERVISOR_VERB) => return upgrade::supervisor_main(&args[1..]),

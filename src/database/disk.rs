@@ -57,6 +57,11 @@ impl Disk {
 }
 
 impl Space {
+    /// Measures the volume, for a member that keeps no reserve.
+    pub fn measured(self, volume: &Path) -> Self {
+        free_bytes(volume).map_or(self, |free_bytes| self.next(free_bytes))
+    }
+
     fn next(self, free_bytes: u64) -> Self {
         match (self, free_bytes) {
             (_, ENOUGH_FROM_BYTES..) | (Space::Enough, LOW_BELOW_BYTES..) => Space::Enough,

@@ -78,21 +78,24 @@ impl Layout {
 
 impl Environment {
     pub fn read(layout: &Layout) -> Result<Self, Error> {
-        let host = std::env::var("NODECTL_HOST").unwrap_or_default();
-        let name = host.split_once('.').and_then(|(slot, domain)| Some((slot.parse().ok()?, domain)));
-        let (slot, peer_domain) =
-            name.ok_or_else(|| Error::Other("the supervisor runs only in a database's instance".into()))?;
-
+        let (slot, peer_domain) = own_name()?;
         let space = rustix::fs::statvfs(&layout.volume).map_err(std::io::Error::from);
         let space = space.map_err(file_error("measure", &layout.volume))?;
 
         Ok(Self {
             slot,
-            peer_domain: peer_domain.to_owned(),
+            peer_domain,
             settings: std::env::var(SETTINGS_VARIABLE).unwrap_or_default(),
             disk_bytes: space.f_blocks.saturating_mul(space.f_frsize),
         })
     }
+}
+
+/// The member's slot, and the rest of its internal name.
+pub(crate) fn own_name() -> Result<(u32, String), Error> {
+    let host = std::env::var("NODECTL_HOST").unwrap_or_default();
+    let name = host.split_once('.').and_then(|(slot, domain)| Some((slot.parse().ok()?, domain.to_owned())));
+    name.ok_or_else(|| Error::Other("the supervisor runs only in a database's instance".into()))
 }
 
 pub(crate) fn read_secret(name: &str) -> Result<String, Error> {

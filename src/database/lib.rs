@@ -9,6 +9,7 @@
 //! ```
 //!
 //! Start reading at `status/decide.rs`. docs/design/0012-postgres-members.md gives the reasons.
+//! [`valkey`] is the supervisor of a Valkey member, which speaks the same protocol over the same link.
 
 mod base_system;
 mod config;
@@ -31,9 +32,10 @@ mod status;
 mod stored;
 mod supervisor;
 mod tls;
+pub mod valkey;
 
 use layout::Layout;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -67,14 +69,23 @@ enum Error {
 /// entrypoint does.
 pub fn main(args: &[OsString]) -> ExitCode {
     if let Some((program, args)) = args.split_first() {
-        let error = std::process::Command::new(program).args(args).exec();
-        eprintln!("could not run {}: {error}", program.display());
-        return ExitCode::from(127);
+        return exec(program, args);
     }
 
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    run_to_end(run())
+}
+
+/// Returns only if the program cannot be run.
+fn exec(program: &OsStr, args: &[OsString]) -> ExitCode {
+    let error = std::process::Command::new(program).args(args).exec();
+    eprintln!("could not run {}: {error}", program.display());
+    ExitCode::from(127)
+}
+
+fn run_to_end(supervisor: impl Future<Output = Result<(), Error>>) -> ExitCode {
     let ended = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(run()),
+        Ok(runtime) => runtime.block_on(supervisor),
         Err(error) => Err(Error::Other(format!("could not start: {error}"))),
     };
 

@@ -5,6 +5,7 @@ use crate::{Error, file_error, log};
 use nodectl_model::database::parameters::Revision;
 use nodectl_model::database::roles::Roles;
 use rustix::fs::{CWD, RenameFlags};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -47,38 +48,6 @@ impl Stored {
         Self { disk, data: Data::Absent, system_id: None, roles: None, parameters: Revision::default() }
     }
 
-    /// Returns `None` if the record is missing or damaged.
-    pub fn read(volume: &Path) -> Result<Option<Self>, Error> {
-        let path = volume.join(FILE);
-        let bytes = match fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            bytes => bytes.map_err(file_error("read", &path))?,
-        };
-
-        let parsed = serde_json::from_slice::<Self>(&bytes);
-        Ok(parsed.inspect_err(|error| log(format!("{FILE} is damaged and is ignored: {error}"))).ok())
-    }
-
-    /// Overwrites the spare file in place and exchanges the two. That needs no free space, so a member with a
-    /// full disk can still be fenced.
-    pub fn write(&self, volume: &Path) -> Result<(), Error> {
-        let (path, spare) = (volume.join(FILE), volume.join(SPARE_FILE));
-        let write = || -> io::Result<()> {
-            let mut bytes = serde_json::to_vec(self)?;
-            bytes.resize(bytes.len().max(FILE_BYTES), b' ');
-            overwrite(&spare, &bytes)?;
-
-            if path.exists() {
-                return Ok(rustix::fs::renameat_with(CWD, &spare, CWD, &path, RenameFlags::EXCHANGE)?);
-            }
-            fs::rename(&spare, &path)?;
-            overwrite(&spare, &bytes)
-        };
-
-        write().map_err(file_error("write", &path))?;
-        sync_dir(volume)
-    }
-
     /// Returns the corrected record if the data directory is not the recorded one. `found` is its system
     /// identifier, and `new_disk` a random number.
     pub fn reconcile(&self, found: Option<u64>, new_disk: u32) -> Option<Self> {
@@ -93,6 +62,38 @@ impl Stored {
         let disk = if self.data == Data::Absent { self.disk } else { new_disk };
         Some(Self { disk, data, system_id: found, ..self.clone() })
     }
+}
+
+/// Returns `None` if the record is missing or damaged.
+pub(crate) fn read<T: DeserializeOwned>(volume: &Path) -> Result<Option<T>, Error> {
+    let path = volume.join(FILE);
+    let bytes = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        bytes => bytes.map_err(file_error("read", &path))?,
+    };
+
+    let parsed = serde_json::from_slice::<T>(&bytes);
+    Ok(parsed.inspect_err(|error| log(format!("{FILE} is damaged and is ignored: {error}"))).ok())
+}
+
+/// Overwrites the spare file in place and exchanges the two. That needs no free space, so a member with a
+/// full disk can still be fenced.
+pub(crate) fn write(record: &impl Serialize, volume: &Path) -> Result<(), Error> {
+    let (path, spare) = (volume.join(FILE), volume.join(SPARE_FILE));
+    let write = || -> io::Result<()> {
+        let mut bytes = serde_json::to_vec(record)?;
+        bytes.resize(bytes.len().max(FILE_BYTES), b' ');
+        overwrite(&spare, &bytes)?;
+
+        if path.exists() {
+            return Ok(rustix::fs::renameat_with(CWD, &spare, CWD, &path, RenameFlags::EXCHANGE)?);
+        }
+        fs::rename(&spare, &path)?;
+        overwrite(&spare, &bytes)
+    };
+
+    write().map_err(file_error("write", &path))?;
+    sync_dir(volume)
 }
 
 fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -129,16 +130,16 @@ mod tests {
     #[test]
     fn latest_record_is_read_back_and_a_damaged_one_is_ignored() {
         let volume = tempfile::tempdir().unwrap();
-        assert_eq!(Stored::read(volume.path()).unwrap(), None);
+        assert_eq!(read::<Stored>(volume.path()).unwrap(), None);
 
         for disk in 1..=3 {
             let record = stored(disk, Data::Rewound { timeline: 4 }, Some(u64::MAX));
-            record.write(volume.path()).unwrap();
-            assert_eq!(Stored::read(volume.path()).unwrap(), Some(record));
+            write(&record, volume.path()).unwrap();
+            assert_eq!(read::<Stored>(volume.path()).unwrap(), Some(record));
             assert_eq!(fs::metadata(volume.path().join(SPARE_FILE)).unwrap().len(), FILE_BYTES as u64);
         }
 
         fs::write(volume.path().join(FILE), "{").unwrap();
-        assert_eq!(Stored::read(volume.path()).unwrap(), None);
+        assert_eq!(read::<Stored>(volume.path()).unwrap(), None);
     }
 }

@@ -64,10 +64,11 @@ impl Supervisor {
         )?;
         tls::create_certificate(&layout, &environment)?;
 
-        let stored = Stored::read(&layout.volume)?.unwrap_or_else(|| Stored::new(new_disk()));
+        let stored =
+            crate::stored::read::<Stored>(&layout.volume)?.unwrap_or_else(|| Stored::new(new_disk()));
         let stored = stored.reconcile(control::system_id(&layout)?, new_disk()).unwrap_or(stored);
         // Also if it is unchanged: the previous supervisor may have been killed before it synced the record.
-        stored.write(&layout.volume)?;
+        crate::stored::write(&stored, &layout.volume)?;
 
         let mut status = Status::new(environment.slot, stored);
         if std::env::var_os(set_aside::AWAITED_VARIABLE).is_some() {
@@ -205,7 +206,7 @@ impl Supervisor {
     }
 
     fn store(&mut self, stored: Stored) -> Result<(), Error> {
-        stored.write(&self.layout.volume)?;
+        crate::stored::write(&stored, &self.layout.volume)?;
         self.status.set_stored(stored);
         self.sampler.discard_sample();
         Ok(())
@@ -222,7 +223,7 @@ impl Supervisor {
         log("the data directory was removed or replaced");
         self.stop(Shutdown::Immediate);
         self.status.set_stored(stored);
-        self.status.stored.write(&self.layout.volume)
+        crate::stored::write(&self.status.stored, &self.layout.volume)
     }
 
     fn collect_exit(&mut self) -> Result<(), Error> {
@@ -515,6 +516,6 @@ impl Supervisor {
     }
 }
 
-fn new_disk() -> u32 {
+pub(crate) fn new_disk() -> u32 {
     u32::from_ne_bytes(clock::random_bytes())
 }

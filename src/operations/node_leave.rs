@@ -97,7 +97,7 @@ fn staying_volumes(state: &ClusterState, plan: &NodeLeave) -> BTreeMap<VolumeKey
     }
 
     for record in state.volumes_on(plan.node) {
-        let Some(database) = state.postgres(&record.key.app) else { continue };
+        let Some(database) = state.database_with_roles(&record.key.app) else { continue };
         if !plan.databases.contains(&database.id) {
             staying_volumes.insert(record.key.clone(), describe_staying_member(state, plan, database));
         }

@@ -396,11 +396,11 @@ fn check_no_task_writes(state: &ClusterState, plan: &VolumeMove) -> Result<(), E
     Ok(plan.keys().try_for_each(|key| state.check_no_task_writes(key))?)
 }
 
-/// Refuses to stop instances that could not start at the destination, and the members of a Postgres database.
+/// Refuses to stop instances that could not start at the destination, and the members of a database.
 pub fn check_may_stop(state: &ClusterState, plan: &VolumeMove) -> Result<(), Error> {
     let volumes = originals(plan);
     for record in &volumes {
-        if state.postgres(&record.key.app).is_some() {
+        if state.database_with_roles(&record.key.app).is_some() {
             state.check_volume_unused(record)?;
         }
     }

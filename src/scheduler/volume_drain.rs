@@ -60,7 +60,7 @@ fn groups_at<'a>(state: &'a ClusterState, node: &Node, now: Timestamp) -> Vec<Gr
     let mut seen = BTreeSet::new();
     let mut groups = Vec::new();
     for record in state.volumes_on(node.id) {
-        if seen.contains(&record.key) || state.postgres(&record.key.app).is_some() {
+        if seen.contains(&record.key) || state.database_with_roles(&record.key.app).is_some() {
             continue;
         }
         let mut volumes = vec![VolumeRecord::clone(record)];

@@ -1,4 +1,4 @@
-//! The node's side of a Postgres member: the layer that adds the supervisor to the image, and the link to it.
+//! The node's side of a database's member: the layer that adds the supervisor to the image, and the link to it.
 
 use super::Host;
 use nodectl_model::app::ProcessSpec;
@@ -54,14 +54,14 @@ impl Host {
         Ok(line)
     }
 
-    /// Puts this node's binary on top of the image's layers if the process is a Postgres member. As a lower layer
+    /// Puts this node's binary on top of the image's layers if the process is a database's member. As a lower layer
     /// of an overlay, it cannot be changed from the container.
     pub(super) async fn with_supervisor(
         &self,
         process: &ProcessSpec,
         mut layers: Vec<PathBuf>,
     ) -> Result<Vec<PathBuf>, String> {
-        if process.container.entrypoint.iter().flatten().next().is_none_or(|program| program != PROGRAM) {
+        if !process.has_supervisor() {
             return Ok(layers);
         }
 

@@ -6,7 +6,7 @@ use super::walk;
 use crate::containers::Host;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::volume::{Source, VolumeKey};
-use nodectl_model::database::layout::PROGRAM;
+use nodectl_model::database::layout::VERB;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::{Assignment, Assignments};
 use nodectl_runtime::volumes::Usage;
@@ -128,7 +128,8 @@ pub(super) fn written_volumes(assignment: &Assignment) -> impl Iterator<Item = (
 }
 
 fn is_postgres(process: &ProcessSpec) -> bool {
-    process.container.entrypoint.iter().flatten().next().is_some_and(|program| program == PROGRAM)
+    process.has_supervisor()
+        && process.container.entrypoint.iter().flatten().nth(1).is_some_and(|it| it == VERB)
 }
 
 /// The sizes of the directories on one file system.

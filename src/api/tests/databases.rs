@@ -4,16 +4,19 @@ use super::{World, node_facts};
 use nodectl_controller::vault::Vault;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::secret::SecretId;
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::command::{Action, Command, NodeFacts};
 use nodectl_model::database::Credential;
+use nodectl_model::database::roles::Phase;
 use nodectl_model::ids::{NodeId, NodeName, ReleaseNumber, TenantName};
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::network::caller_of;
 use nodectl_model::tenant::quota::Quota;
 use nodectl_proto::v1::{self, databases_client::DatabasesClient};
 use nodectl_scheduler::testing::key;
+use std::time::Duration;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -91,7 +94,7 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, part: &str) {
 }
 
 #[tokio::test]
-async fn postgres_gets_three_members_where_there_are_three_nodes() {
+async fn database_gets_three_members_where_there_are_three_nodes() {
     let world = world().await;
     assert_eq!(create(&world, "postgres", "small").await.wanted_members, 1);
     let three = v1::CreateDatabaseRequest { members: Some(3), ..creating("postgres", "main") };
@@ -100,7 +103,7 @@ async fn postgres_gets_three_members_where_there_are_three_nodes() {
     add_nodes(&world);
     let status = create(&world, "postgres", "main").await;
     assert_eq!((status.wanted_members, status.version.as_str()), (3, "18.1"));
-    assert_eq!(create(&world, "valkey", "cache").await.wanted_members, 1);
+    assert_eq!(create(&world, "valkey", "cache").await.wanted_members, 3);
 
     let state = world.store.state();
     let nodes: std::collections::BTreeSet<_> = state.instances_of(&key("main")).map(|it| it.node).collect();
@@ -403,4 +406,52 @@ async fn replacing_an_attached_database_takes_one_release_or_changes_nothing() {
     assert_eq!(reply.notes, ["it replaces database main, which is detached"]);
     assert_eq!(attached(), [0, 1]);
     assert_eq!(world.store.state().app(&key("shop")).unwrap().target, Some(ReleaseNumber(3)));
+}
+
+#[tokio::test]
+async fn single_valkey_stays_a_plain_server_until_it_is_resized() {
+    let world = world().await;
+    create(&world, "valkey", "cache").await;
+    add_nodes(&world);
+    let is_supervised = || spec(&world, "cache").processes.values().all(|process| process.has_supervisor());
+    let findings = || {
+        let state = world.store.state();
+        crate::public::failover::single_member::check(&state, state.app(&key("cache")).unwrap())
+    };
+    assert!(!is_supervised());
+    assert!(findings()[0].sentence().contains("would cost all its data, which has no backup"));
+
+    let three = v1::UpdateDatabaseRequest { members: Some(3), ..updating("cache") };
+    let reply = databases(&world).update(three).await.unwrap().into_inner();
+    assert!(reply.notes.contains(&"cache is unavailable while its member restarts".to_owned()), "{reply:?}");
+    assert!(is_supervised() && findings().is_empty());
+
+    let state = world.store.state();
+    let roles = &state.database(&key("cache")).unwrap().roles;
+    assert_eq!((roles.phase, roles.primary.map(|it| it.slot)), (Phase::Creating, Some(1)));
+}
+
+#[tokio::test]
+async fn members_of_a_valkey_follow_a_restored_volume_and_none_can_be_reset() {
+    let world = world().await;
+    add_nodes(&world);
+    create(&world, "valkey", "cache").await;
+    let change = |change| Action::Maintain(Maintenance::ChangeVolumes(change));
+
+    let mut state = world.store.state();
+    let selection = Selection { app: key("cache"), name: "data".into(), slot: None, id: None };
+    let reset = Command::new(state.now, "test", change(VolumeChange::Reset(selection)));
+    let refusal = state.apply(state.index + 1, &reset).0.into_result().unwrap_err();
+    assert!(refusal.to_string().contains("belong to the members of a database"), "{refusal}");
+
+    let second = VolumeRecord::clone(state.volume(&key("cache"), "data", 2).unwrap());
+    let created_at = second.created_at.saturating_add(Duration::from_secs(1));
+    world.propose(change(VolumeChange::Restore(vec![VolumeRecord { created_at, ..second }])));
+
+    let state = world.store.state();
+    let roles = &state.database(&key("cache")).unwrap().roles;
+    assert_eq!((roles.phase, roles.primary.map(|it| it.slot)), (Phase::Creating, Some(2)));
+    let backed_up = nodectl_controller::backups::series::subjects(&state);
+    let slots: Vec<u32> = backed_up.iter().filter_map(|subject| Some(subject.volume()?.slot)).collect();
+    assert_eq!(slots, [2]);
 }

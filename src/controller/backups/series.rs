@@ -89,7 +89,8 @@ impl Series {
 
         let Some(due_ms) = series.due_ms(store, now_ms) else { return series };
         let interval_ms = series.policy.due_after(due_ms).map_or(u64::MAX, |next_ms| next_ms - due_ms);
-        series.is_late = now_ms.saturating_sub(due_ms) > interval_ms.clamp(GRACE_MIN_MS, GRACE_MAX_MS);
+        let late_from_ms = due_ms.max(series.due_ms_of_database(state).unwrap_or(0));
+        series.is_late = now_ms.saturating_sub(late_from_ms) > interval_ms.clamp(GRACE_MIN_MS, GRACE_MAX_MS);
 
         series.is_replaced = series.lacks_current_copy(store);
         let due_ms = if series.is_replaced { due_ms.min(now_ms) } else { due_ms };
@@ -133,6 +134,13 @@ impl Series {
 
     fn is_scheduled(&self) -> bool {
         self.is_on && !self.is_deleted() && !self.policy.spec.is_opted_out
+    }
+
+    /// A Valkey's new primary is backed up at once, but its predecessor's backup keeps it from being late.
+    fn due_ms_of_database(&self, state: &ClusterState) -> Option<u64> {
+        let database = state.valkey_with_roles(&self.subject().volume()?.app)?;
+        let newest = state.latest_backup(&state.last_backed_up_member(database, None)?)?;
+        self.policy.due_after(newest.at_ms)
     }
 
     /// Nothing is due before backups were turned on, or before the volume existed.
@@ -197,9 +205,10 @@ impl Series {
 
 /// The subjects of [`Series::all`].
 pub fn subjects(state: &ClusterState) -> BTreeSet<Subject> {
-    // A Postgres database has an archive instead, and a temporary one needs no backups.
+    // A Postgres database has an archive instead, a temporary one needs no backups, and a Valkey has its primary's.
     let is_member = |key: &&VolumeKey| {
         state.database(&key.app).is_some_and(|it| it.engine == Engine::Postgres || it.is_temporary())
+            || state.is_valkey_standby(key)
     };
     let volumes = state.volumes.keys().filter(|key| !is_member(key)).cloned().map(Subject::Volume);
     let recorded = state.repository_paths().filter_map(|path| state.repository_subject(path));

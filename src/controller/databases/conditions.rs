@@ -8,7 +8,7 @@ use nodectl_model::database::failover::Inputs;
 use nodectl_model::database::members::FULL_PREFIX;
 use nodectl_model::database::parameters::Step;
 use nodectl_model::database::usage::{self, SHORTAGES_PREFIX};
-use nodectl_model::database::{Change, Database};
+use nodectl_model::database::{Change, Database, Engine};
 use nodectl_model::event::{EventKind, Fact, Notice};
 
 pub(super) fn plan(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {
@@ -44,6 +44,9 @@ fn plan_full_disks(state: &ClusterState, database: &Database, inputs: &Inputs) -
 }
 
 fn plan_parameters(state: &ClusterState, database: &Database, inputs: &Inputs) -> Option<Action> {
+    if database.engine != Engine::Postgres {
+        return None;
+    }
     let is_whole = inputs.outdated.is_empty() && inputs.reports.len() >= database.members as usize;
     let primary = database.roles.primary.map(|primary| primary.slot);
     let Step { parameters, restarts, event } =

@@ -1,4 +1,4 @@
-//! The leader's loop for Postgres databases. It exchanges directives and reports with each member, and commits the
+//! The leader's loop for databases with roles. It exchanges directives and reports with each member, and commits the
 //! decisions of `model::database::failover` and of `conditions`, `relocation`, `replacement` and `regrowth`.
 
 mod conditions;
@@ -18,7 +18,7 @@ use nodectl_model::app::App;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::failover::{Inputs, Seeding};
 use nodectl_model::database::protocol::{Directive, Report};
-use nodectl_model::database::{Database, Engine, Origin};
+use nodectl_model::database::{Database, Origin};
 use nodectl_model::instance::Instance;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(crate) async fn run(store: Arc<dyn Store>, members: Arc<dyn Members>) {
     let mut supervised = BTreeSet::new();
     let mut loops = FuturesUnordered::new();
     loop {
-        for database in store.view().state.databases.values().filter(|it| it.engine == Engine::Postgres) {
+        for database in store.view().state.databases.values().filter(|it| it.has_roles()) {
             if supervised.insert(database.id.clone()) {
                 loops.push(supervise::run(&*store, &*members, database.key.clone(), database.id.clone()));
             }
@@ -69,6 +69,7 @@ pub fn inputs(
         members: database.members,
         incarnation: state.incarnation,
         seeding: seeding(&database.origin),
+        is_asynchronous: database.is_asynchronous(),
         now,
         ..Inputs::default()
     };

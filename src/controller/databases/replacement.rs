@@ -42,7 +42,14 @@ pub(super) fn plan(
 
     records.find_map(|record| {
         let slot = record.key.slot;
+        let has_own_writes = inputs
+            .reports
+            .get(&slot)
+            .is_some_and(|report| report.has_own_writes && report.applied == inputs.roles.version);
         let reason = match state.nodes.get(&record.node) {
+            _ if has_own_writes => {
+                "it may have writes that the primary lacks, which the trash keeps".to_owned()
+            }
             None => "its node was removed".to_owned(),
             Some(node) if is_lost(node, now) && has_other_node(state, record) => {
                 format!("{} has been down for five minutes", node.name)
@@ -55,9 +62,8 @@ pub(super) fn plan(
             }
             Some(_) => return reset_if_missing(state, database, record, now),
         };
-        Some(
-            Change::ReplaceMember { slot, modified: database.modified, reason }.of(&database.key, Vec::new()),
-        )
+        let change = Change::ReplaceMember { slot, modified: database.modified, reason, has_own_writes };
+        Some(change.of(&database.key, Vec::new()))
     })
 }
 

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
-use nodectl_model::database::failover::{Decider, REPORT_LIFETIME};
+use nodectl_model::database::failover::{ASYNCHRONOUS_REPORT_LIFETIME, Decider, REPORT_LIFETIME};
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::protocol::{Directive, Report, directive};
 use nodectl_model::database::roles::Phase;
@@ -49,13 +49,17 @@ struct Poll {
     last: Option<(Instant, Option<Report>)>,
 }
 
-/// Returns the database's id once it is gone.
+/// Returns the database's id once it is gone, or has no roles any more.
 pub(super) async fn run(store: &dyn Store, members: &dyn Members, key: AppKey, id: String) -> String {
     let mut supervisor = Supervisor::new(store, members);
     loop {
         let state = store.view().state;
-        let Some(database) = state.database(&key).filter(|database| database.id == id).cloned() else {
-            tracing::info!(database = key.qualified(), "the database is gone; ending its supervision");
+        let Some(database) = state.database_with_roles(&key).filter(|database| database.id == id).cloned()
+        else {
+            tracing::info!(
+                database = key.qualified(),
+                "the database has no roles any more; ending its supervision"
+            );
             return id;
         };
 
@@ -90,7 +94,7 @@ impl<'a> Supervisor<'a> {
             self.changed = (database.modified, Instant::now());
         }
         let interval = match database.roles.phase {
-            Phase::Serving if database.members == 1 => SINGLE_POLL_INTERVAL,
+            Phase::Serving if database.members == 1 && !database.is_asynchronous() => SINGLE_POLL_INTERVAL,
             Phase::Serving => POLL_INTERVAL,
             _ if self.changed.1.elapsed() < FAST_POLL_PERIOD => FAST_POLL_INTERVAL,
             _ => POLL_INTERVAL,
@@ -99,7 +103,7 @@ impl<'a> Supervisor<'a> {
 
         // A new leader must not take members for silent before it has asked them.
         let has_asked = self.polls.values().all(|poll| poll.last.is_some())
-            || self.started_at.elapsed() >= REPORT_LIFETIME;
+            || self.started_at.elapsed() >= report_lifetime(database);
         if has_asked && self.proposals.is_empty() {
             self.decide(state, database, reports);
         }
@@ -120,7 +124,7 @@ impl<'a> Supervisor<'a> {
         for (slot, instance) in instances {
             let poll = self.polls.entry(instance.id).or_default();
             if let Some((at, Some(report))) = &poll.last
-                && at.elapsed() < REPORT_LIFETIME
+                && at.elapsed() < report_lifetime(database)
             {
                 reports.insert(slot, report.clone());
             }
@@ -175,6 +179,10 @@ impl<'a> Supervisor<'a> {
             () = tokio::time::sleep(timeout) => {}
         }
     }
+}
+
+fn report_lifetime(database: &Database) -> Duration {
+    if database.is_asynchronous() { ASYNCHRONOUS_REPORT_LIFETIME } else { REPORT_LIFETIME }
 }
 
 fn full_directive(state: &ClusterState, database: &Database, instance: &Instance) -> Option<Directive> {

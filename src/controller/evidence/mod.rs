@@ -118,9 +118,7 @@ fn reading_of(
     database: &Database,
     at_ms: u64,
 ) -> Option<Reading> {
-    let primary_slot = database.roles.primary.map(|primary| primary.slot);
-    let mut ready = state.instances_of(&database.key).filter(|instance| instance.is_ready());
-    let primary = ready.find(|instance| primary_slot.is_none_or(|slot| slot == instance.slot))?;
+    let primary = state.primary_instance(database)?;
     Some(Reading { at_ms, counters: history.latest_sample(primary.id)? })
 }
 

@@ -27,6 +27,7 @@ impl Status {
             is_disk_full: self.is_disk_full(),
             parameters: Some(self.parameters_progress()),
             usage: self.usage.clone(),
+            ..Report::default()
         }
     }
 
@@ -126,12 +127,8 @@ impl Status {
     fn standbys(&self, server: &Server) -> Vec<StandbyProgress> {
         let progress = |sender: &Sender| {
             server.gate.heard_at(sender, self.now)?;
-            let mut parts = sender.name.strip_prefix('m')?.split('_');
-            let slot = parts.next()?.parse().ok()?;
-            let member = Member { slot, disk: u32::from_str_radix(parts.next()?, 16).ok()? };
-
-            let is_of_epoch = member.standby_name(self.version()) == sender.name;
-            is_of_epoch.then_some(StandbyProgress { member, flushed: sender.flushed })
+            let member = Member::of_standby_name(&sender.name, self.version())?;
+            Some(StandbyProgress { member, flushed: sender.flushed })
         };
 
         server.primary().iter().flat_map(|primary| &primary.senders).filter_map(progress).collect()

@@ -36,6 +36,7 @@ impl ClusterState {
             fx.touched.nodes.insert(record.node);
             fx.touch(&record.key.app);
             volume_event(fx, record, &format!("restored from {origin}"));
+            self.follow_replaced_volume(fx, &record.key);
         }
         Ok(Reply::Done)
     }

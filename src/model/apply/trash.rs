@@ -13,7 +13,7 @@ use super::Effects;
 use crate::app::volume::copies::Kind;
 use crate::app::volume::trash::{DeletedVolume, Selection, VolumeChange};
 use crate::app::volume::{VolumeKey, VolumeRecord};
-use crate::cluster::features::{LEVEL_3, LEVEL_5, LEVEL_6};
+use crate::cluster::features::{LEVEL_3, LEVEL_5, LEVEL_6, LEVEL_9};
 use crate::cluster::node::NodeStatus;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
@@ -111,7 +111,12 @@ impl ClusterState {
         if self.feature_level >= LEVEL_5 && selection.name == crate::database::VOLUME {
             let postgres = crate::database::Engine::Postgres.process();
             let last_id = newest.iter().map(|deleted| deleted.id).max();
-            newest.retain(|deleted| deleted.record.process != postgres || Some(deleted.id) == last_id);
+            let valkey = crate::database::Engine::Valkey.process();
+            let is_member = |deleted: &DeletedVolume| {
+                let process = &deleted.record.process;
+                *process == postgres || (*process == valkey && self.feature_level >= LEVEL_9)
+            };
+            newest.retain(|deleted| !is_member(deleted) || Some(deleted.id) == last_id);
         }
         Ok(newest)
     }
@@ -175,7 +180,7 @@ impl ClusterState {
             let is_expendable = !deleted.is_guaranteed() && !deleted.was_missing;
             if is_expendable
                 && live.node != deleted.record.node
-                && self.postgres(&live.key.app).is_none()
+                && self.database_with_roles(&live.key.app).is_none()
                 && self.is_volume_lost(live)
             {
                 fallbacks.push(deleted.kept_as_fallback());
@@ -232,8 +237,10 @@ impl ClusterState {
     fn replaced_entry(&self, fx: &Effects<'_>, record: &VolumeRecord) -> DeletedVolume {
         let is_down = self.nodes.get(&record.node).is_some_and(|node| node.status != NodeStatus::Up);
         let is_missing = self.is_volume_missing(record);
-        // The other members of a database have the same data.
-        let is_replicated = self.postgres(&record.key.app).is_some();
+        // The other members of a database have the same data, unless they follow a Valkey's replaced volume.
+        let app = &record.key.app;
+        let is_replicated =
+            self.postgres(app).is_some() || (is_missing && self.valkey_with_roles(app).is_some());
 
         DeletedVolume {
             is_protected: self.feature_level >= LEVEL_5 && (is_down || is_missing) && !is_replicated,
@@ -360,6 +367,7 @@ impl ClusterState {
             }
             self.volumes.insert(record.key.clone(), Arc::new(record.clone()));
             volume_event(fx, record, "undeleted");
+            self.follow_replaced_volume(fx, &record.key);
         }
         fx.touch(app);
         Ok(Reply::Done)
@@ -377,7 +385,9 @@ impl ClusterState {
         if let Some(old) = self.volumes.get(&record.key).filter(|old| old.node != record.node).cloned() {
             self.add_replaced_to_trash(fx, &old);
         }
-        self.bind_volume(fx, record, app_modified)
+        let reply = self.bind_volume(fx, record, app_modified)?;
+        self.follow_replaced_volume(fx, &record.key);
+        Ok(reply)
     }
 
     fn reset_volumes(&mut self, fx: &mut Effects<'_>, selection: &Selection) -> Result<Reply, Rejection> {

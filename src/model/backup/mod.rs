@@ -117,7 +117,8 @@ impl ClusterState {
     }
 
     pub fn backup_policy(&self, store: &Store, subject: &Subject) -> Policy {
-        let spec = subject.volume().and_then(|key| self.backup_spec(key)).unwrap_or_default();
+        let mut spec = subject.volume().and_then(|key| self.backup_spec(key)).unwrap_or_default();
+        spec.is_opted_out |= subject.volume().is_some_and(|key| self.is_valkey_standby(key));
         Policy {
             schedule: spec.schedule.clone().unwrap_or_else(|| store.schedule.clone()),
             retention: spec.retention.unwrap_or(Duration::from_millis(store.retention_ms)),

@@ -139,15 +139,19 @@ impl ClusterState {
         fx.event(EventKind::VolumeChanged, Some(&key.app), key.to_string(), message).node = Some(node.id);
         let new = Arc::new(VolumeRecord { modified: fx.index, ..record.clone() });
         // An import overwrites the data. A move, which changes the node, leaves only a duplicate behind.
+        let is_move = self.volumes.get(key).is_some_and(|old| old.node != node.id);
         match self.volumes.get(key).cloned() {
             None => self.mark_deleted_as_replaced(fx, key),
-            Some(old) if old.node != node.id => {}
+            Some(_) if is_move => {}
             Some(old) if self.protects_replaced_data() => self.add_replaced_to_trash(fx, &old),
             Some(old) => {
                 self.add_to_trash(fx, &old);
             }
         }
         self.volumes.insert(key.clone(), new);
+        if !is_move {
+            self.follow_replaced_volume(fx, key);
+        }
 
         Ok(Reply::Done)
     }

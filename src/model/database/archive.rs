@@ -161,7 +161,7 @@ impl ClusterState {
         changes
     }
 
-    /// The volume of a Postgres database's primary, while that runs on its final timeline.
+    /// The volume of a database's primary, while that runs on its final timeline.
     pub fn primary_volume(&self, database: &Database) -> Option<&VolumeRecord> {
         let is_current = database.roles.is_writable() && database.roles.incarnation == self.incarnation;
         let primary = database.roles.primary.filter(|_| is_current)?;

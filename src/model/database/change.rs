@@ -39,6 +39,9 @@ pub enum Change {
         slot: u32,
         modified: u64,
         reason: String,
+        /// It may have acknowledged writes that the primary lacks, so disk pressure spares it. Since level 9.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_own_writes: bool,
     },
     /// Adds a second member, which will take over from the single one. Refused like `SetRoles`. Since level 5.
     BeginMove {
@@ -109,8 +112,8 @@ impl ClusterState {
             Change::SetRoles { roles, modified, event } => {
                 self.set_roles(fx, key, roles, *modified, event.as_deref())
             }
-            Change::ReplaceMember { slot, modified, reason } => {
-                self.replace_member(fx, key, *slot, *modified, reason)
+            Change::ReplaceMember { slot, modified, reason, has_own_writes } => {
+                self.replace_member(fx, key, *slot, *modified, reason, *has_own_writes)
             }
             Change::BeginMove { modified } => self.begin_member_move(fx, key, *modified),
             Change::KeepPrimary { modified } => self.keep_only_primary(fx, key, *modified),
@@ -131,7 +134,9 @@ impl ClusterState {
         database.origin.check_major(database.major)?;
         database.engine.check_members(database.members)?;
 
-        self.put_database(fx, Database { key: key.clone(), created_at: fx.command.at, ..database.clone() });
+        let database = Database { key: key.clone(), created_at: fx.command.at, ..database.clone() };
+        let database = self.with_first_roles(database)?;
+        self.put_database(fx, database);
         Ok(Reply::Done)
     }
 
@@ -183,7 +188,10 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
 
-        self.put_database(fx, Database { major, ..database.grown_to(members) });
+        let had_roles = database.has_roles();
+        let grown = Database { major, ..database.grown_to(members) };
+        let grown = if had_roles { grown } else { self.with_first_roles(grown)? };
+        self.put_database(fx, grown);
         Ok(Reply::Done)
     }
 
@@ -219,14 +227,15 @@ impl Engine {
     /// # Errors
     /// The engine cannot run with this many members.
     pub fn check_members(self, members: u32) -> Result<(), Rejection> {
-        let problem = match (self, members) {
-            (_, 1) | (Engine::Postgres, 3) => return Ok(()),
-            (Engine::Postgres, 2) => {
-                "Postgres runs with 1 or 3 members: with 2, losing either would stop commits"
-            }
-            (Engine::Postgres, _) => "Postgres runs with 1 or 3 members",
-            (Engine::Valkey, _) => "Valkey runs with 1 member",
+        let name = match self {
+            Engine::Postgres => "Postgres",
+            Engine::Valkey => "Valkey",
         };
-        Err(Rejection::Invalid(problem.to_owned()))
+        let problem = match members {
+            1 | 3 => return Ok(()),
+            2 => format!("{name} runs with 1 or 3 members: with 2, losing either would stop commits"),
+            _ => format!("{name} runs with 1 or 3 members"),
+        };
+        Err(Rejection::Invalid(problem))
     }
 }

@@ -25,7 +25,7 @@ impl ClusterState {
             Action::SetConfig { key, .. } => key.app().map_or(Ok(()), |app| self.check_not_database(&app)),
             Action::RemoveApp { app, .. } => self.check_app_removable(app),
             Action::SetSecret { id, .. } | Action::RemoveSecret { id } => self.check_not_credential(id),
-            Action::RemoveVolume { app, .. } => self.check_not_member_data(app),
+            Action::RemoveVolume { app, .. } => self.check_volume_removable(app),
             Action::Maintain(Maintenance::BindVolume { record, .. }) => {
                 let is_move = self.volumes.get(&record.key).is_some_and(|old| old.node != record.node);
                 if is_move { Ok(()) } else { self.check_not_member_data(&record.key.app) }
@@ -63,6 +63,17 @@ impl ClusterState {
         databases.find(|database| database.secrets().any(|name| name == id.name))
     }
 
+    /// Members that have all lost their data never elect a primary.
+    fn check_volume_removable(&self, key: &AppKey) -> Result<(), Rejection> {
+        if self.valkey_with_roles(key).is_none() {
+            return self.check_not_member_data(key);
+        }
+        Err(Rejection::Conflict(format!(
+            "the volumes of {key} belong to the members of a database: empty it with `nodectl db connect {key} \
+             FLUSHALL`, or use `nodectl backups restore {key}` or `nodectl db rm {key}`"
+        )))
+    }
+
     fn check_app_removable(&self, key: &AppKey) -> Result<(), Rejection> {
         if !self.databases.contains_key(key) {
             return Ok(());
@@ -85,9 +96,10 @@ impl ClusterState {
             | VolumeChange::MoveDeleted { .. }
             | VolumeChange::Evict(_) => Ok(()),
             VolumeChange::PurgeApp(app) => self.check_app_removable(app),
-            VolumeChange::Purge(selection)
-            | VolumeChange::Reset(selection)
-            | VolumeChange::Undelete { selection, .. } => self.check_not_member_data(&selection.app),
+            VolumeChange::Purge(selection) | VolumeChange::Reset(selection) => {
+                self.check_volume_removable(&selection.app)
+            }
+            VolumeChange::Undelete { selection, .. } => self.check_not_member_data(&selection.app),
             VolumeChange::Overwrite { record, .. } => self.check_not_member_data(&record.key.app),
             VolumeChange::Restore(records) | VolumeChange::Promote { records, .. } => {
                 records.iter().try_for_each(|record| self.check_not_member_data(&record.key.app))

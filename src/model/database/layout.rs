@@ -1,11 +1,15 @@
-//! The paths and ports in a Postgres member's container, on which the node and the supervisor agree.
+//! The paths and ports in a member's container, on which the node and the supervisor agree.
 
 /// The node's own binary, which it adds to the image as a layer.
 pub const PROGRAM: &str = "/.nodectl/nodectl";
-/// The hidden command that runs the supervisor.
+/// The hidden command that runs the supervisor of Postgres.
 pub const VERB: &str = "database-member";
+/// The same for Valkey. The server's command line follows it.
+pub const VALKEY_VERB: &str = "valkey-member";
 
-/// The mount point of the volume.
+/// The mount point of Valkey's volume.
+pub const VALKEY_MOUNT: &str = "/data";
+/// The mount point of Postgres's volume.
 pub const MOUNT: &str = "/var/lib/postgresql";
 /// `PGDATA`, relative to the volume's root. It is the same for every version and variant of the image.
 pub const DATA_DIR: &str = "pgdata";

@@ -26,7 +26,6 @@ pub const REPLICATION_PASSWORD_FILE: &str = "replication-password";
 pub const APP_PASSWORD_FILE: &str = "app-password";
 const VALKEY_CONFIG_FILE: &str = "valkey.conf";
 
-const VALKEY_DATA_DIR: &str = "/data";
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The resources of each member.
@@ -94,9 +93,14 @@ impl ProcessSpec {
     /// Whether it has the shape of a managed database's server. A worker knows only the spec. A manifest can imitate
     /// the shape, but only by reserving all the memory that the process can use.
     pub fn is_database_server(&self) -> bool {
-        let is_postgres = self.container.entrypoint.iter().flatten().any(|word| word == layout::PROGRAM);
+        let is_member = self.container.entrypoint.iter().flatten().any(|word| word == layout::PROGRAM);
         let is_valkey = self.secret_files.iter().any(|secret| secret.file == VALKEY_CONFIG_FILE);
-        (is_postgres || is_valkey) && self.need().memory_bytes == self.memory_bytes
+        (is_member || is_valkey) && self.need().memory_bytes == self.memory_bytes
+    }
+
+    /// Whether it runs under the supervisor of a database's member.
+    pub fn has_supervisor(&self) -> bool {
+        self.container.entrypoint.iter().flatten().next().is_some_and(|program| program == layout::PROGRAM)
     }
 }
 
@@ -194,18 +198,31 @@ fn postgres_process(database: &Database, common: ProcessSpec, previous: Option<&
 /// Every write is synced before its reply, and a full database refuses writes instead of dropping keys.
 fn valkey_process(database: &Database, common: ProcessSpec, previous: Option<&ProcessSpec>) -> ProcessSpec {
     let previous_limit = previous.and_then(super::valkey_limit::initial_limit);
-    let command = format!(
-        "valkey-server {SECRETS_DIR}/{VALKEY_CONFIG_FILE} --dir {VALKEY_DATA_DIR} --appendonly yes \
-         --appendfsync always --maxmemory {} --maxmemory-policy noeviction",
-        settings::valkey_data_bytes(common.memory_bytes, previous_limit)
+    let data_bytes = settings::valkey_data_bytes(common.memory_bytes, previous_limit);
+    let mut command = format!(
+        "valkey-server {SECRETS_DIR}/{VALKEY_CONFIG_FILE} --dir {} --appendonly yes --appendfsync always \
+         --maxmemory {data_bytes} --maxmemory-policy noeviction",
+        layout::VALKEY_MOUNT
     );
+    let mut container = ContainerOptions::default();
+    if database.has_roles() {
+        // The defaults of both buffers can exceed the member's memory.
+        command += &format!(
+            " --repl-backlog-size {} --client-output-buffer-limit replica {} 0 0",
+            data_bytes / 20,
+            data_bytes / 4
+        );
+        container.entrypoint = Some(vec![layout::PROGRAM.into(), layout::VALKEY_VERB.into()]);
+        container.init = true;
+    }
     let mut command: Vec<String> = command.split(' ').map(str::to_owned).collect();
     // The log has all the data, so periodic snapshots would only cost memory and disk.
     command.extend(["--save".to_owned(), String::new()]);
 
     ProcessSpec {
         command: Some(command),
-        mounts: vec![volume(VALKEY_DATA_DIR)],
+        container,
+        mounts: vec![volume(layout::VALKEY_MOUNT)],
         secret_files: vec![
             secret_file(database, VALKEY_CONFIG_FILE, Credential::ConfigFile),
             secret_file(database, APP_PASSWORD_FILE, Credential::Password),

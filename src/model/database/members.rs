@@ -1,4 +1,4 @@
-//! The members of a Postgres database in the cluster's state: their instances, changes of their roles, their
+//! The members of a database in the cluster's state: their instances, changes of their roles, their
 //! replacement, and the effect of losing some.
 
 use super::roles::Roles;
@@ -37,8 +37,33 @@ impl Outlook {
     }
 }
 
+impl Database {
+    /// Whether its members run under supervisors, and elect a primary. A Valkey with one member has roles only after
+    /// the cluster was rebuilt, while it waits for nodes.
+    pub fn has_roles(&self) -> bool {
+        self.engine == Engine::Postgres || self.members > 1 || self.roles.primary.is_some()
+    }
+
+    /// Whether its primary acknowledges a write before a standby has it.
+    pub fn is_asynchronous(&self) -> bool {
+        self.engine == Engine::Valkey
+    }
+}
+
 impl ClusterState {
     /// The database of an app whose instances have roles.
+    pub fn database_with_roles(&self, key: &AppKey) -> Option<&Arc<Database>> {
+        self.database(key).filter(|database| database.has_roles())
+    }
+
+    /// The ready instance of the primary, or of a database without roles.
+    pub fn primary_instance(&self, database: &Database) -> Option<&Arc<Instance>> {
+        let primary = database.roles.primary;
+        let mut ready = self.instances_of(&database.key).filter(|instance| instance.is_ready());
+        ready.find(|instance| primary.is_none_or(|primary| primary.slot == instance.slot))
+    }
+
+    /// The database of an app that is a Postgres, which has an archive in place of backups of its volumes.
     pub fn postgres(&self, key: &AppKey) -> Option<&Arc<Database>> {
         self.database(key).filter(|database| database.engine == Engine::Postgres)
     }
@@ -74,7 +99,7 @@ impl ClusterState {
 
     /// Whether a rollout must leave the instance running, because its database decides the order of restarts.
     pub fn awaits_turn(&self, instance: &Instance) -> bool {
-        self.postgres(&instance.app)
+        self.database_with_roles(&instance.app)
             .is_some_and(|database| database.members > 1 && database.roles.stoppable != Some(instance.id.0))
     }
 
@@ -102,7 +127,7 @@ impl ClusterState {
 
     /// Whether the app is a database that goes on without its members on the nodes that `is_lost` selects.
     pub fn survives_loss(&self, key: &AppKey, is_lost: impl Fn(&Node) -> bool) -> bool {
-        self.postgres(key)
+        self.database_with_roles(key)
             .and_then(|database| self.database_outlook(database, is_lost))
             .is_some_and(Outlook::survives)
     }
@@ -133,6 +158,7 @@ impl ClusterState {
         slot: u32,
         modified: u64,
         reason: &str,
+        has_own_writes: bool,
     ) -> Result<Reply, Rejection> {
         let database = self.unchanged_database(key, modified)?;
         let Some(record) = self.volume(key, VOLUME, slot).cloned() else {
@@ -147,6 +173,9 @@ impl ClusterState {
 
         fx.event(EventKind::Database, Some(key), key.to_string(), event);
         self.drop_volume(fx, &record, Disposal::Trash);
+        if has_own_writes {
+            self.mark_deleted_as_replaced(fx, &record.key);
+        }
         self.put_database(fx, database);
         Ok(Reply::Done)
     }

@@ -29,6 +29,7 @@ mod swap;
 pub mod usage;
 pub mod users;
 pub mod valkey_limit;
+mod valkey_members;
 
 pub use attach::DatabaseUse;
 pub use change::Change;
@@ -75,7 +76,7 @@ pub struct Database {
     pub set_aside_from: Option<AppName>,
     /// The apps that `db attach` named, each with its variable. An app need not exist yet.
     pub attachments: BTreeMap<AppName, String>,
-    /// Stays at its default for Valkey.
+    /// Stays at its default unless [`Database::has_roles`].
     #[serde(default)]
     pub roles: roles::Roles,
     pub created_at: Timestamp,

@@ -1,4 +1,4 @@
-//! The messages between the leader and the supervisor of a Postgres member.
+//! The messages between the leader and the supervisor of a member.
 //!
 //! Every member receives the same [`Roles`]. It stores them durably if their version is higher than the one it has,
 //! converges on [`Roles::role_of`], and sends a [`Report`] several times a second. It keeps that role across
@@ -13,9 +13,9 @@ use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The directive for an instance; `None` unless it is a Postgres member.
+/// The directive for an instance; `None` unless it is a member with a role.
 pub fn directive(state: &ClusterState, instance: &Instance) -> Option<Directive> {
-    let database = state.postgres(&instance.app)?;
+    let database = state.database_with_roles(&instance.app)?;
     let roles = &database.roles;
     let is_current = roles.phase != Phase::Unassigned && roles.incarnation == state.incarnation;
     Some(Directive {
@@ -68,6 +68,14 @@ impl Member {
     /// The member's `application_name` as a standby, and its entry in `synchronous_standby_names`.
     pub fn standby_name(self, version: Version) -> String {
         format!("m{}_{:08x}_{}_{}", self.slot, self.disk, version.generation, version.epoch)
+    }
+
+    /// The inverse of [`Member::standby_name`]; `None` for the name of another epoch.
+    pub fn of_standby_name(name: &str, version: Version) -> Option<Self> {
+        let mut parts = name.strip_prefix('m')?.split('_');
+        let slot = parts.next()?.parse().ok()?;
+        let member = Member { slot, disk: u32::from_str_radix(parts.next()?, 16).ok()? };
+        (member.standby_name(version) == name).then_some(member)
     }
 }
 
@@ -132,6 +140,12 @@ pub struct Report {
     /// `None` while Postgres does not answer, and from a supervisor of version 0.3.
     #[serde(default)]
     pub usage: Option<Usage>,
+    /// On a Valkey's primary: the next [`Roles::offset_base`].
+    #[serde(default)]
+    pub offset_base: u64,
+    /// A Valkey's standby that does not follow the primary, because that would erase writes which only it may have.
+    #[serde(default)]
+    pub has_own_writes: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

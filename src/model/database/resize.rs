@@ -1,4 +1,4 @@
-//! Changes the number of a Postgres database's members.
+//! Changes the number of a database's members.
 //!
 //! ```text
 //!  3 members ◄── Update ─── 1 member ─── BeginMove ──► 2 members, which switch over
@@ -7,7 +7,7 @@
 //! The primary stays where it is, so a single member can be in any of the three slots.
 
 use super::roles::{Phase, Roles};
-use super::{Change, Database};
+use super::{Change, Database, Engine};
 use crate::apply::Effects;
 use crate::cluster::features::LEVEL_5;
 use crate::command::{Action, Rejection, Reply};
@@ -43,6 +43,17 @@ impl Database {
     /// of a lost primary have the only copies of its commits.
     pub fn keep_primary(&self) -> Action {
         Change::KeepPrimary { modified: self.modified }.of(&self.key, vec![self.scale_to(1)])
+    }
+
+    /// The record from which the spec for this many members is built.
+    pub fn resized_to(&self, members: u32) -> Self {
+        let roles = if self.ends_roles_at(members) { Roles::default() } else { self.roles.clone() };
+        Self { members, roles, ..self.clone() }
+    }
+
+    /// A Valkey whose owner shrinks it becomes a plain server again.
+    fn ends_roles_at(&self, members: u32) -> bool {
+        self.engine == Engine::Valkey && members < self.wanted_members()
     }
 
     /// New members fill the skipped slots first.
@@ -111,6 +122,9 @@ impl ClusterState {
             ..database.roles.clone()
         };
         roles.version.revision += 1;
+        if database.ends_roles_at(1) {
+            roles = Roles::default();
+        }
         let skipped_slots = primary.slot.saturating_sub(1);
         self.put_database(fx, Database { members: 1, skipped_slots, roles, ..database });
         Ok(Reply::Done)

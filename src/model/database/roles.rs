@@ -21,7 +21,7 @@ pub struct Roles {
     /// The cluster's incarnation when they were written. Those of an earlier one may be older than the disks'.
     pub incarnation: u64,
     pub phase: Phase,
-    /// Postgres's system identifier, once the data exists.
+    /// The identity of the data, once that exists: for Postgres, its system identifier.
     pub system_id: Option<u64>,
     /// While fencing, the previous one.
     pub primary: Option<Member>,
@@ -39,6 +39,10 @@ pub struct Roles {
     pub history: Vec<Fork>,
     /// The highest timeline that was assigned, including those of abandoned promotions.
     pub last_timeline: u32,
+    /// Valkey counts its replication offset from the start of a server. On the last timeline of `history`, the offset
+    /// plus this, with wrapping, is the position.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub offset_base: u64,
 
     // Members ignore the fields below, so a change to them keeps the version.
     /// The slot that a switchover was requested to.
@@ -153,6 +157,10 @@ impl Roles {
             Commits::Refused
         }
     }
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 #[cfg(test)]

@@ -204,7 +204,7 @@ impl ClusterState {
     /// Whether its data lived on elsewhere: it is the original of a move, or a former member of a database.
     fn has_successor(&self, deleted: &DeletedVolume) -> bool {
         let key = &deleted.record.key;
-        if let Some(database) = self.postgres(&key.app) {
+        if let Some(database) = self.database_with_roles(&key.app) {
             return database.created_at <= deleted.deleted_at;
         }
 
@@ -232,7 +232,9 @@ impl ClusterState {
         let node = self.name_of(newest.place);
         let content = describe_backups(&copies);
 
-        let live: Vec<_> = self.volumes_of(data.app()).filter(|it| self.data_of(&it.key) == *data).collect();
+        let is_shared = self.database_with_roles(data.app()).is_some();
+        let live: Vec<_> =
+            self.volumes_of(data.app()).filter(|it| is_shared || self.data_of(&it.key) == *data).collect();
         let is_lost = !live.is_empty() && live.iter().all(|record| self.is_volume_lost(record));
         let is_last = is_lost
             && copies.iter().any(|copy| copy.is_last && !copy.is_of_removed_tenant && !is_point(copy));

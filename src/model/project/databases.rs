@@ -1,8 +1,8 @@
-//! Routes a Postgres database's names by its roles: its own name to the primary, and `standby` to the standbys.
+//! Routes a database's names by its roles: its own name to the primary, and `standby` to Postgres's standbys.
 
 use super::Standing;
-use crate::database::Database;
 use crate::database::roles::Phase;
+use crate::database::{Database, Engine};
 use crate::ids::{InstanceId, ProcessName};
 use crate::routes::instances::{NamedSlot, NamedSlots, SERVICE_SLOT, SLOTS_MAX};
 use crate::state::ClusterState;
@@ -36,6 +36,19 @@ pub(super) fn route_by_role(
     let is_running = state.app(&database.key).is_some_and(|app| !app.stopped);
     let is_expected = is_running && roles.blocked.is_none();
     let is_serving = roles.phase == Phase::Serving;
+
+    // A Valkey that gains members serves as before, until its server restarts under a supervisor.
+    let seed = roles.primary.and_then(|primary| instances.get(&primary.slot));
+    let plain = seed.filter(|instance| state.spec_of(instance).is_some_and(|spec| !spec.has_supervisor()));
+    if database.engine == Engine::Valkey {
+        let standing = match plain {
+            Some(instance) => restricted(&all, vec![instance.id], true, is_running),
+            None => restricted(&all, primary, is_serving, is_expected),
+        };
+        services.insert(process, standing);
+        return;
+    }
+
     let standby = ProcessName::new("standby").expect("a DNS label");
     services.insert(process, restricted(&all, primary, is_serving, is_expected));
     services

@@ -289,7 +289,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         slots: instances::named_slots(state, app),
         direct: Some(direct_rules(spec)),
     };
-    if let Some(database) = state.postgres(key) {
+    if let Some(database) = state.database_with_roles(key) {
         databases::route_by_role(state, database, &mut services, &mut internal.slots);
     }
 
@@ -382,9 +382,9 @@ const STUCK_AFTER: u32 = 4;
 fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName, shares: &Weights) -> Standing {
     let instances = || state.instances_of(key).filter(|i| i.process == *process);
     let has_traffic = |release| shares.is_empty() || shares.get(&release).is_some_and(|share| *share > 0);
-    // A request is better off waiting at a busy instance than failing. Postgres members are routed by role.
-    let uses_busy =
-        !instances().any(|i| i.is_ready() && has_traffic(i.release)) && state.postgres(key).is_none();
+    // A request is better off waiting at a busy instance than failing. A database's members are routed by role.
+    let uses_busy = !instances().any(|i| i.is_ready() && has_traffic(i.release))
+        && state.database_with_roles(key).is_none();
     // So it is at one that is loading, if the old release had to stop first: the proxy's own queue is short.
     let uses_loading = uses_busy && !instances().any(|i| i.desired == Desired::Run && i.observed.is_busy());
 

@@ -5,7 +5,6 @@
 
 use crate::run::Context;
 use nodectl_agent::containers;
-use nodectl_model::database::layout::PROGRAM;
 use nodectl_model::database::protocol::{Directive, Report, State};
 use nodectl_model::ids::InstanceId;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,9 +26,7 @@ pub(crate) async fn hand_over_primaries(context: &Context, containers: &containe
     let (source, node) = (&context.state_source, context.node);
     let is_member = |id: &InstanceId| {
         let assignment = source.assignment(node, *id);
-        let entrypoint =
-            assignment.as_ref().and_then(|it| it.process()?.container.entrypoint.as_ref()?.first());
-        entrypoint.is_some_and(|program| program == PROGRAM)
+        assignment.as_ref().and_then(|it| it.process()).is_some_and(|process| process.has_supervisor())
     };
     let members: Vec<InstanceId> = source.instances(node).into_keys().filter(is_member).collect();
 

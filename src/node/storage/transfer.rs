@@ -1,7 +1,7 @@
 //! Copies volumes and images out of and into this node's data directory, for `nodectl volume` and for backups
 //! that include them.
 
-use crate::setup::restore::start_on_base_backup;
+use crate::setup::restore::{keep_one_valkey_member, start_on_base_backup};
 use anyhow::Context;
 use nodectl_api::HostError;
 use nodectl_base::fair_queue::TRANSFERS;
@@ -164,6 +164,12 @@ pub(crate) fn restore_sections(
             .with_context(|| format!("could not unpack volume {}", restored.key))?;
         state.volumes.insert(restored.key.clone(), Arc::new(restored));
     }
+    let warnings = keep_one_valkey_member(state, |state, database| {
+        let restored = state.volumes_of(&database.key).filter(|record| record.node == node);
+        let primary = database.roles.primary.map(|primary| primary.slot);
+        restored.map(|record| record.key.slot).max_by_key(|slot| Some(*slot) == primary)
+    })?;
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     state.volumes_on(node).try_for_each(|record| volumes.expect_data(record))?;
 
     let store = nodectl_images::Store::open(&data_dir.join("images"))?;

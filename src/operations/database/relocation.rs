@@ -9,7 +9,7 @@ use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{Action, Command, Rejection};
 use nodectl_model::database::failover::Inputs;
 use nodectl_model::database::roles::Phase;
-use nodectl_model::database::{Database, Engine, VOLUME};
+use nodectl_model::database::{Database, VOLUME};
 use nodectl_model::ids::NodeId;
 use nodectl_scheduler::volume_move;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub fn databases_on(state: &ClusterState, node: NodeId) -> Vec<&Database> {
 
 /// `None` if a drain of `node` moves the database's member off it.
 pub fn obstacle(state: &ClusterState, database: &Database, node: NodeId) -> Option<Obstacle> {
-    if database.engine != Engine::Postgres {
+    if !database.has_roles() {
         return Some(Obstacle::Valkey);
     }
     if database.is_temporary() {

@@ -89,7 +89,7 @@ fn excused<'a>(ctx: &Context<'a>, goal: &Goal<'a>, process: &Process<'a>) -> u32
         return 0;
     }
     // A database that lacks a member must not stop another.
-    if ctx.state.postgres(process.app).is_some() {
+    if ctx.state.database_with_roles(process.app).is_some() {
         return 0;
     }
 

@@ -95,7 +95,7 @@ impl Client {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let write = async {
             loop {
-                if let Some(stream) = connect(&self.tag, self.address) {
+                if let Some(stream) = connect(&self.tag, SocketAddr::from((self.address, 5432))) {
                     // Any error leaves the last commit undecided, which is allowed.
                     let _ = self.write(stream).await;
                 }
@@ -143,11 +143,11 @@ impl Client {
 }
 
 /// Connects from the network of a node's member. A thread of its own enters it, so that no thread keeps it alive.
-fn connect(tag: &str, address: Ipv4Addr) -> Option<TcpStream> {
+pub fn connect(tag: &str, address: SocketAddr) -> Option<TcpStream> {
     let network = std::fs::File::open(format!("/proc/{}/ns/net", member_processes(tag).first()?)).ok()?;
     let connecting = std::thread::spawn(move || {
         nix::sched::setns(&network, nix::sched::CloneFlags::CLONE_NEWNET).ok()?;
-        TcpStream::connect_timeout(&SocketAddr::from((address, 5432)), Duration::from_secs(2)).ok()
+        TcpStream::connect_timeout(&address, Duration::from_secs(2)).ok()
     });
 
     let stream = connecting.join().expect("it does not panic")?;

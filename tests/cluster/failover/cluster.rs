@@ -48,15 +48,7 @@ impl<'a> Cluster<'a> {
 
     /// Runs a command at the first node at which it succeeds.
     pub fn try_run(&self, words: &[&str]) -> Result<String, String> {
-        let mut errors = Vec::new();
-        for node in &self.nodes {
-            let output = self.stage.at(node, words);
-            if output.status.success() {
-                return Ok(text(&output.stdout));
-            }
-            errors.push(text(&output.stderr));
-        }
-        Err(errors.join(""))
+        run_at_any(self.stage, &self.nodes, words)
     }
 
     pub fn run(&self, words: &[&str]) -> String {
@@ -116,6 +108,18 @@ impl Drop for Cluster<'_> {
             }
         }
     }
+}
+
+pub fn run_at_any(stage: &Stage, nodes: &[String], words: &[&str]) -> Result<String, String> {
+    let mut errors = Vec::new();
+    for node in nodes {
+        let output = stage.at(node, words);
+        if output.status.success() {
+            return Ok(text(&output.stdout));
+        }
+        errors.push(text(&output.stderr));
+    }
+    Err(errors.join(""))
 }
 
 pub fn primary_of(status: &Value) -> String {

@@ -159,8 +159,14 @@ fn status(records: &Records, alert: &Alert, now: Timestamp) -> &'static str {
     }
 }
 
-/// For `nodectl why`: the firing alerts of the subject, and who was notified.
-pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<Finding> {
+/// For `nodectl why`: the firing alerts of the subject, and who was notified. It does not repeat the summary of one
+/// that is among the `known` findings.
+pub(crate) fn explain(
+    state: &ClusterState,
+    subject: &Subject,
+    now: Timestamp,
+    known: &[Finding],
+) -> Vec<Finding> {
     let records = Records::of(state);
     let concerns = |alert: &&Alert| match subject {
         Subject::App(app) => alert.app.as_ref() == Some(app),
@@ -189,8 +195,11 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
 
         let runbook =
             if alert.runbook.is_empty() { String::new() } else { format!("; runbook: {}", alert.runbook) };
-        let text = format!("alert {} is firing: {} ({delivery}){runbook}", alert.rule, alert.summary);
-        Finding { text, ..alert.to_finding() }
+        let finding = alert.to_finding();
+        let is_known = known.iter().any(|other| other.id() == finding.id());
+        let summary =
+            if is_known { format!(" for {}", alert.subject) } else { format!(": {}", alert.summary) };
+        Finding { text: format!("alert {} is firing{summary} ({delivery}){runbook}", alert.rule), ..finding }
     };
 
     records

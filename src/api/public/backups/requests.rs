@@ -20,6 +20,7 @@ use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::{Store, Subject};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, Rejection};
+use nodectl_model::database::VOLUME;
 use nodectl_model::instance::Instance;
 use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::companions;
@@ -130,7 +131,7 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
     for subject in selected {
         let series = Series::of(state, &store, &subject, now_ms);
         let backups = state.catalogue(&series.repository);
-        if series.is_deleted() {
+        if series.is_deleted() || subject.volume().is_some_and(|key| state.is_valkey_standby(key)) {
             continue;
         }
 
@@ -187,8 +188,7 @@ pub(super) fn verify(state: &ClusterState, selector: &Selector) -> Result<Plan, 
 fn verify_databases(state: &ClusterState, selector: &Selector) -> Plan {
     let mut plan = Plan::default();
     for database in state.databases.values().filter(|database| database.is_archived()) {
-        let volume =
-            VolumeKey { app: database.key.clone(), name: nodectl_model::database::VOLUME.into(), slot: 1 };
+        let volume = VolumeKey { app: database.key.clone(), name: VOLUME.into(), slot: 1 };
         if selector.contains(&Subject::Volume(volume.clone())) {
             plan.tasks.push(Task::VerifyDatabase(volume));
         }
@@ -239,7 +239,10 @@ pub(super) fn restore_except(
     let store = known_store(state)?;
 
     let names_one = selector.name.is_some() || !request.to.is_empty() || !request.backup_id.is_empty();
-    let mut sources = if is_lost && !names_one {
+    let of_members = if is_lost { None } else { member_restore(state, selector, request) };
+    let mut sources = if let Some(chosen) = &of_members {
+        vec![chosen.source.clone()]
+    } else if is_lost && !names_one {
         lost_volumes(state, selector, &request.lost_node)?
     } else if names_one || selector.app.is_none() {
         vec![selector.find_one(state)?]
@@ -249,10 +252,11 @@ pub(super) fn restore_except(
     sources.retain(|key| !promoted.contains(key));
 
     let node = Some(&request.node).filter(|name| !name.is_empty()).map(|name| nodes::find(state, name));
+    let to = sources.first().map(|source| destination(state, source, &request.to)).transpose()?.flatten();
     let request = restore::Request {
         at_ms: request.at_ms,
         backup_id: request.backup_id.trim().to_owned(),
-        to: sources.first().map(|source| destination(state, source, &request.to)).transpose()?.flatten(),
+        to: to.or(of_members.and_then(|chosen| chosen.target)),
         node: node.transpose()?.map(|node| node.id),
         is_best_effort: is_lost,
         store: request.source.clone(),
@@ -265,6 +269,14 @@ pub(super) fn restore_except(
 
     for task in &plan.tasks {
         let Task::Restore(replacements) = task else { continue };
+        // Every other member would follow the empty volume.
+        let is_member = |key: &VolumeKey| state.valkey_with_roles(&key.app).is_some();
+        if let Some(empty) = replacements.iter().find(|it| it.starts_empty() && is_member(&it.target)) {
+            return Err(Fault::NotFound(format!(
+                "volume {} has no backup: its member gets the data of the others",
+                empty.source
+            )));
+        }
         for it in replacements.iter().filter(|it| it.source == it.target) {
             plan.notes.extend(state.describe_newer_copies(&it.source, it.backup.at_ms, state.now));
         }
@@ -279,6 +291,36 @@ pub(super) fn restore_except(
     Ok(plan)
 }
 
+/// The volumes of a restore that names a Valkey with roles, but none of its members.
+struct MemberRestore {
+    source: VolumeKey,
+    /// `None` for the source's own volume.
+    target: Option<VolumeKey>,
+}
+
+/// One member takes the backup, and the others then follow it.
+fn member_restore(
+    state: &ClusterState,
+    selector: &Selector,
+    request: &v1::RestoreBackupRequest,
+) -> Option<MemberRestore> {
+    let database = state.valkey_with_roles(selector.app.as_ref()?)?;
+    if selector.slot.is_some() || selector.name.as_ref().is_some_and(|name| name != VOLUME) {
+        return None;
+    }
+
+    let id = request.backup_id.trim();
+    let mut backups = state.member_backups(database).into_iter();
+    let named = backups.find(|(_, backup)| !id.is_empty() && backup.id.starts_with(id)).map(|(key, _)| key);
+    // If none fits, the plan says so of the newest.
+    let source = named
+        .or_else(|| state.last_backed_up_member(database, request.at_ms))
+        .or_else(|| state.last_backed_up_member(database, None))?;
+    let available = state.volumes_of(&database.key).filter(|record| !state.is_volume_lost(record));
+    let target = available.max_by_key(|record| record.key == source).map(|record| record.key.clone());
+    Some(MemberRestore { target: target.filter(|target| *target != source), source })
+}
+
 fn lost_volumes(state: &ClusterState, selector: &Selector, node: &str) -> Result<Vec<VolumeKey>, Fault> {
     let only = match node {
         "" => None,
@@ -291,6 +333,10 @@ fn lost_volumes(state: &ClusterState, selector: &Selector, node: &str) -> Result
     }
 
     let is_lost = |key: &&VolumeKey| {
+        // A member gets its data from the others, whose data a restore would replace too.
+        if state.valkey_with_roles(&key.app).is_some() {
+            return false;
+        }
         state.volumes.get(*key).is_some_and(|record| match only {
             Some(node) => record.node == node.id,
             None => state.nodes.get(&record.node).is_none_or(|node| node.status != NodeStatus::Up),

@@ -230,7 +230,7 @@ pub(crate) fn explain_removed(state: &ClusterState, app: &AppKey, now: Timestamp
 
 fn explain_volume(state: &ClusterState, record: &VolumeRecord, now: Timestamp) -> Option<String> {
     let key = &record.key;
-    if state.database(&key.app).is_some_and(|database| database.engine == Engine::Postgres) {
+    if state.database_with_roles(&key.app).is_some() {
         return None;
     }
 

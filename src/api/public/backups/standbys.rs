@@ -163,7 +163,7 @@ fn selected_volumes(
     };
     let selected = state.volumes.values().filter(|record| {
         is_selected(record)
-            && state.postgres(&record.key.app).is_none()
+            && state.database_with_roles(&record.key.app).is_none()
             && selector.contains(&Subject::Volume(record.key.clone()))
     });
     Ok(selected.map(|record| VolumeRecord::clone(record)).collect())

@@ -169,10 +169,11 @@ impl Writer<'_> {
     }
 }
 
-/// All volumes but those of the standbys of a running Postgres primary, whose base backup has all their data.
+/// All volumes but those of the standbys of a running primary, which has all their data.
 fn needed_volumes(state: &ClusterState) -> impl Iterator<Item = &VolumeRecord> {
     state.volumes.values().map(|record| &**record).filter(|record| {
-        let primary = state.postgres(&record.key.app).and_then(|database| state.primary_volume(database));
+        let primary =
+            state.database_with_roles(&record.key.app).and_then(|database| state.primary_volume(database));
         primary.is_none_or(|primary| primary.key == record.key)
     })
 }

@@ -29,9 +29,15 @@ pub(super) fn describe(
     without_quorum: bool,
 ) -> Vec<v1::SimulatedDatabaseLoss> {
     let losses = state.databases.keys().filter_map(|key| {
-        let database = state.postgres(key)?;
+        let database = state.database_with_roles(key)?;
         let (outcome, effect) = match state.database_outlook(database, &is_lost)? {
             Outlook::LosesStandby => ("loses-standby", "would lose a standby and keep serving"),
+            Outlook::FailsOver if without_quorum && database.is_asynchronous() => {
+                ("stays-down", "would be down until the cluster has a quorum, and may lose its last writes")
+            }
+            Outlook::FailsOver if database.is_asynchronous() => {
+                ("fails-over", "would fail over within seconds, and may lose its last writes")
+            }
             Outlook::FailsOver if without_quorum => {
                 ("stays-down", "would be down until the cluster has a quorum, and then lose no commit")
             }

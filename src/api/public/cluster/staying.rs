@@ -34,7 +34,7 @@ impl Api {
             unplaced.retain(|it| state.database(&it.app).is_none());
 
             let databases = relocation::databases_on(&state, node).into_iter().filter_map(|database| {
-                let obstacle = relocation::obstacle(&state, state.postgres(&database.key)?, node)?;
+                let obstacle = relocation::obstacle(&state, state.database_with_roles(&database.key)?, node)?;
                 Some(format!("database {} stays: {obstacle}", database.key.qualified()))
             });
             unplaced.iter().map(Unplaced::to_string).chain(volumes).chain(databases).collect()

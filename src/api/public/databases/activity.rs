@@ -38,7 +38,7 @@ impl Api {
         database: &Database,
         memory: Memory,
     ) -> Result<(), Fault> {
-        let member = state.instances_of(&database.key).find(|instance| instance.is_ready());
+        let member = state.primary_instance(database);
         let member = member.ok_or_else(|| no_answer(database))?;
         if member.observed.started_at.is_none_or(|at| self.store.now().since(at) < PEAK_KNOWN_AFTER) {
             return Ok(());
@@ -128,7 +128,7 @@ impl Api {
             return Ok(Activity::of_sessions(&sessions, |address| instance_at(state, database, address)));
         }
 
-        let member = state.instances_of(&database.key).find(|instance| instance.is_ready());
+        let member = state.primary_instance(database);
         let session = Session::on_member(self, member.ok_or_else(|| no_answer(database))?.clone());
         let info = session.output(activity::memory_command(), String::new()).await?;
         let memory = Memory::parse(&info).ok_or_else(|| no_answer(database))?;

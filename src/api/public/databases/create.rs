@@ -9,6 +9,7 @@ use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::secret::{SecretId, SecretValue};
+use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::{Change, Credential, Database, Engine, Origin};
@@ -189,13 +190,17 @@ impl NewDatabase {
             (Some(members), _) => members,
             (None, Some(1)) => 1,
             (None, Some(_)) => 3,
-            (None, None) if self.engine == Engine::Postgres && release::usable_nodes(state).len() >= 3 => 3,
+            (None, None) if self.can_replicate(state) && release::usable_nodes(state).len() >= 3 => 3,
             (None, None) => 1,
         };
 
         self.engine.check_members(members)?;
         release::check_nodes(state, members)?;
         Ok(members)
+    }
+
+    fn can_replicate(&self, state: &ClusterState) -> bool {
+        self.engine == Engine::Postgres || state.feature_level >= LEVEL_9
     }
 
     /// The reused volume of a single member can be in any slot.
@@ -218,7 +223,7 @@ impl NewDatabase {
 
     fn notes(&self, state: &ClusterState, members: u32) -> Vec<String> {
         let (key, mut notes) = (&self.key, Vec::new());
-        if self.engine == Engine::Postgres && members == 1 && self.members.is_none() {
+        if self.can_replicate(state) && members == 1 && self.members.is_none() {
             notes.push(format!(
                 "one member, so no failover; with three nodes, `nodectl db resize {key} --members 3` adds it"
             ));

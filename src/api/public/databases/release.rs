@@ -19,6 +19,7 @@ pub(super) struct EngineImage {
     pub name: String,
     pub record: Arc<ImageRecord>,
     pub version: Version,
+    entrypoint: Vec<String>,
 }
 
 impl Api {
@@ -27,8 +28,9 @@ impl Api {
         engine: Engine,
         (name, record): (String, Arc<ImageRecord>),
     ) -> Result<EngineImage, Fault> {
-        let version = self.engine_version(engine, &name, &record.digest).await?;
-        Ok(EngineImage { name, record, version })
+        let image = self.host.image(&record.digest).await?;
+        let version = Version::of_image(engine, &name, &image.env)?;
+        Ok(EngineImage { name, record, version, entrypoint: image.entrypoint })
     }
 
     pub(super) async fn engine_version(
@@ -53,7 +55,15 @@ impl EngineImage {
     ) -> Result<AppSpec, Fault> {
         size.check(database.engine)?;
         check_platform(state, &self.name, &self.record)?;
-        Ok(AppSpec { images: self.record.by_platform(), ..state.database_spec(database, size, previous)? })
+
+        let mut spec = state.database_spec(database, size, previous)?;
+        // Valkey's supervisor starts it through the image's entrypoint, which changes the user and loads modules.
+        if let Some(process) = spec.processes.get_mut(&Engine::Valkey.process())
+            && let Some(entrypoint) = &mut process.container.entrypoint
+        {
+            entrypoint.extend_from_slice(&self.entrypoint);
+        }
+        Ok(AppSpec { images: self.record.by_platform(), ..spec })
     }
 
     /// Supersedes a running rollout, which may be stuck on the very setting that this one changes.

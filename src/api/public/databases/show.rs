@@ -49,7 +49,7 @@ impl Api {
 
             let mut members = members(state, database);
             let reports = self.member_reports_within(state, database, REPORT_TIMEOUT).await;
-            if engine == Engine::Postgres {
+            if database.has_roles() {
                 add_reports(&mut members, &database.roles, &reports);
             }
             let (mut summary, mut reason) = summarize(state, database, &members);
@@ -108,9 +108,8 @@ fn members(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseMember>
         let volume_node = state.volume(key, VOLUME, slot).map(|record| record.node);
         let node = instance.map(|instance| instance.node).or(volume_node).and_then(|id| state.nodes.get(&id));
 
-        let is_postgres = database.engine == Engine::Postgres;
         let (role, has_role) = match roles.primary {
-            _ if !is_postgres => ("primary", true),
+            _ if !database.has_roles() => ("primary", true),
             Some(primary) if primary.slot == slot => ("primary", roles.serving_slot().is_some()),
             Some(_) => ("standby", roles.standbys.iter().any(|standby| standby.slot == slot)),
             None => ("", false),
@@ -159,7 +158,7 @@ fn summarize(
     let problems: Vec<String> = unready.map(|member| format!("{}: {}", member.name, member.state)).collect();
     let problems = problems.join("; ");
     let serves = members.iter().any(|member| member.role == "primary" && member.ready);
-    let has_no_data = database.engine == Engine::Postgres && database.roles.system_id.is_none();
+    let has_no_data = database.has_roles() && database.roles.system_id.is_none();
 
     if app.stopped {
         ("stopped", format!("`nodectl app start {key}` starts it"))
@@ -255,10 +254,14 @@ fn backups(state: &ClusterState, database: &Database, now_ms: u64) -> v1::Databa
     let mut summary = v1::DatabaseBackupSummary { enabled: store.is_on, ..Default::default() };
 
     if database.engine == Engine::Valkey {
-        let volume = VolumeKey { app: database.key.clone(), name: VOLUME.to_owned(), slot: 1 };
-        let series = Series::of(state, &store, &Subject::Volume(volume), now_ms);
-        let own = series.repository.latest.as_ref().filter(|it| it.at_ms >= database.created_at.unix_ms);
-        summary.last_backup_ms = own.map_or(0, |backup| backup.at_ms);
+        let series_of = |slot: u32| {
+            let volume = VolumeKey { app: database.key.clone(), name: VOLUME.to_owned(), slot };
+            Series::of(state, &store, &Subject::Volume(volume), now_ms)
+        };
+        let times = database.slots().filter_map(|slot| series_of(slot).repository.latest).map(|it| it.at_ms);
+        summary.last_backup_ms =
+            times.filter(|at_ms| *at_ms >= database.created_at.unix_ms).max().unwrap_or(0);
+        let series = series_of(database.roles.primary.map_or(*database.slots().start(), |it| it.slot));
         summary.problem = series.problem().unwrap_or_default();
     }
     summary.enabled &= !database.is_temporary();

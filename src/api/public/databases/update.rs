@@ -83,16 +83,20 @@ impl Api {
                 cpu_milli: request.cpu_milli.unwrap_or(current.cpu_milli),
             };
             let image = self.next_database_image(&database, base, request.image.as_deref()).await?;
-            let spec = image.spec(state, &database, size, Some(&*base.spec))?;
+            let resized = database.resized_to(members);
+            let spec = image.spec(state, &resized, size, Some(&*base.spec))?;
+            let has_supervisor = base.spec.processes.values().any(|process| process.has_supervisor());
+            let changes_supervision = has_supervisor != resized.has_roles();
 
-            // Adding members restarts none, even if this version would build another spec.
+            // Adding members to Postgres restarts none, even if this version would build another spec.
             let is_new = content_hash(&image.record.digest, &spec) != base.hash
-                && (size != current || request.image.is_some());
+                && (size != current || request.image.is_some() || changes_supervision);
             let (mut steps, mut notes) = (Vec::new(), Vec::new());
             if is_new || app.target.is_none() {
                 notes = self.prefetch_for_rollout(state, key, &image.record.digest, &spec).await?;
                 notes.extend(
-                    (members == 1).then(|| format!("{key} is unavailable while its member restarts")),
+                    (members == 1 || changes_supervision)
+                        .then(|| format!("{key} is unavailable while its member restarts")),
                 );
                 notes.extend(lowered_connection_limit(&base.spec, &spec));
                 steps.push(image.deploy(state, &database, spec));

@@ -17,7 +17,7 @@ pub(crate) fn volume_losses(
     let losses = state.volumes.values().filter_map(|record| {
         let node = state.nodes.get(&record.node).filter(|node| is_lost(node))?;
         // The other members of a database have the same data.
-        if state.postgres(&record.key.app).is_some() {
+        if state.database_with_roles(&record.key.app).is_some() {
             return None;
         }
 

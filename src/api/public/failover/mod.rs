@@ -2,6 +2,7 @@
 //! `controller::databases` carries it out. `show.rs` describes the members for `db show` and `why`.
 
 pub(crate) mod show;
+pub(crate) mod single_member;
 
 use super::workloads::target;
 use crate::{Api, Fault, auth, tenant};
@@ -159,16 +160,20 @@ impl Api {
 }
 
 fn find<'a>(state: &'a ClusterState, key: &AppKey) -> Result<&'a Arc<Database>, Fault> {
-    match (state.postgres(key), state.database(key)) {
+    match (state.database_with_roles(key), state.database(key)) {
         (Some(_), _) if state.app(key).is_some_and(|app| app.stopped) => Err(Fault::Conflict(format!(
             "database {key} is stopped: start it with `nodectl app start {key}`"
         ))),
         (Some(database), _) => Ok(database),
-        (None, Some(other)) => {
-            Err(Fault::Invalid(format!("{key} is a {} database, which has no standbys", other.engine)))
-        }
+        (None, Some(other)) => Err(no_standby(&other.key)),
         (None, None) => Err(Fault::NotFound(format!("there is no database {key}: see `nodectl db ls`"))),
     }
+}
+
+fn no_standby(key: &AppKey) -> Fault {
+    Fault::Conflict(format!(
+        "database {key} has no standby: add two with `nodectl db resize {key} --members 3`"
+    ))
 }
 
 /// `None` if the member is the primary already.
@@ -180,9 +185,7 @@ fn plan_switchover(
 ) -> Result<Option<Roles>, Fault> {
     let (key, roles) = (&database.key, &database.roles);
     if database.members == 1 {
-        return Err(Fault::Conflict(format!(
-            "database {key} has no standby: add two with `nodectl db resize {key} --members 3`"
-        )));
+        return Err(no_standby(key));
     }
     let named = if to.is_empty() { None } else { Some(slot_named(state, database, to)?) };
     let Some(primary) = roles.serving_slot() else {
@@ -250,7 +253,7 @@ fn plan_failover(
 fn slot_named(state: &ClusterState, database: &Database, text: &str) -> Result<u32, Fault> {
     let key = &database.key;
     let name = text.strip_prefix(&format!("{key}/")).unwrap_or(text);
-    let number = name.strip_prefix("postgres.").unwrap_or(name).parse::<u32>().ok();
+    let number = name.strip_prefix(&format!("{}.", database.engine)).unwrap_or(name).parse::<u32>().ok();
     let node_of = |slot: u32| state.member_node(database, slot).map(|node| node.name.as_str());
 
     let mut slots = database.slots();

@@ -4,14 +4,14 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::copies::program;
 use nodectl_model::cluster::node::NodeStatus;
-use nodectl_model::database::Database;
 use nodectl_model::database::protocol::{Report, State};
 use nodectl_model::database::roles::Roles;
+use nodectl_model::database::{Database, Engine};
 use nodectl_proto::v1;
 use nodectl_scheduler::explain::Subject;
 use std::collections::BTreeMap;
 
-/// Adds the state and the lag of Postgres members. Only a report of the present epoch shows that one is ready:
+/// Adds the state and the lag of members with roles. Only a report of the present epoch shows that one is ready:
 /// the roles may still name a disk that has been lost.
 pub(crate) fn add_reports(
     members: &mut [v1::DatabaseMember],
@@ -82,7 +82,7 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject) -> Vec<String> {
 
     let is_running = state.app(key).is_some_and(|app| !app.stopped && !app.removing);
     state
-        .postgres(key)
+        .database_with_roles(key)
         .filter(|_| is_running)
         .map(|database| explain_database(state, database))
         .unwrap_or_default()
@@ -102,6 +102,9 @@ fn explain_database(state: &ClusterState, database: &Database) -> Vec<String> {
     for slot in state.full_members(database) {
         let is_primary = roles.primary.is_some_and(|primary| primary.slot == slot);
         let effect = match is_primary {
+            true if database.engine == Engine::Valkey => {
+                "writes fail, or are about to: free space there".to_owned()
+            }
             true => format!(
                 "writes fail, or are about to: free space there, or drop tables with `nodectl db connect {key}`"
             ),
@@ -121,6 +124,9 @@ fn explain_database(state: &ClusterState, database: &Database) -> Vec<String> {
     let standbys: Vec<String> = roles.standbys.iter().map(|standby| member(standby.slot)).collect();
     lines.push(match standbys.is_empty() {
         true => "it has no standby, so its commits are on one disk and it cannot fail over".to_owned(),
+        false if database.is_asynchronous() => {
+            format!("each write reaches {} just after it is acknowledged", standbys.join(" and "))
+        }
         false => format!("each commit is also on {}", standbys.join(" or ")),
     });
 
@@ -128,8 +134,9 @@ fn explain_database(state: &ClusterState, database: &Database) -> Vec<String> {
         |slot: &u32| *slot != primary && roles.standbys.iter().all(|standby| standby.slot != *slot);
     for slot in database.slots().filter(is_absent) {
         lines.push(format!(
-            "{} is not a standby now, and restarts of the others wait for it: see `nodectl logs {key}/postgres.{slot}`",
-            member(slot)
+            "{} is not a standby now, and restarts of the others wait for it: see `nodectl logs {key}/{}.{slot}`",
+            member(slot),
+            database.engine
         ));
     }
     lines
@@ -147,6 +154,10 @@ fn recovery_advice(state: &ClusterState, database: &Database) -> String {
 
 /// The remedy for a database of which no member has data.
 pub(super) fn restore_advice(state: &ClusterState, database: &Database) -> String {
+    if database.engine == Engine::Valkey {
+        let key = &database.key;
+        return format!("restore its last backup with `{} backups restore {key}`", program(key));
+    }
     let archive = state.database_archive(database).filter(|archive| archive.earliest_ms.is_some());
     match archive.and_then(|archive| archive.latest_ms) {
         Some(latest_ms) => format!(

@@ -20,7 +20,7 @@ pub(crate) async fn start(api: &Api, request: v1::VolumeLocation) -> Result<v1::
     }
 
     check_destination(node)?;
-    if state.postgres(&record.key.app).is_some() {
+    if state.database_with_roles(&record.key.app).is_some() {
         api.wait_for_stop(&record).await;
     }
     let mut plan = VolumeMove::new(&state, &volumes, node, api.store.now());

@@ -36,7 +36,7 @@ pub struct CreateArguments {
     /// The database's name; apps reach it at NAME.internal
     #[arg(value_parser = parse_name)]
     name: String,
-    /// 1, or 3 for failover [default: 3 for Postgres if there are three nodes]
+    /// 1, or 3 for failover [default: 3 if there are three nodes]
     #[arg(long, value_name = "N")]
     members: Option<u32>,
     /// The official image, or one built from it [default: postgres:18 or valkey/valkey:9]

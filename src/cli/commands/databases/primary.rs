@@ -1,4 +1,4 @@
-//! `nodectl db switchover` and `nodectl db failover`: change the primary of a Postgres database.
+//! `nodectl db switchover` and `nodectl db failover`: change the primary of a database.
 
 use super::parse_name;
 use crate::client::{Client, request_within};

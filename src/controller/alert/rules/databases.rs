@@ -22,7 +22,7 @@ const SHORTAGE_DELAY: Duration = Duration::from_secs(15);
 
 pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<Observation>) {
     let state = inputs.state;
-    for database in state.databases.keys().filter_map(|key| state.postgres(key)) {
+    for database in state.databases.keys().filter_map(|key| state.database_with_roles(key)) {
         let (key, roles) = (&database.key, &database.roles);
         let is_created = roles.system_id.is_some() || roles.blocked.is_some();
         if !is_created || state.app(key).is_none_or(|app| app.stopped || app.removing) {

@@ -180,7 +180,7 @@ impl ClusterState {
         }
 
         let mut by_instance: BTreeMap<(&ProcessName, u32), Vec<_>> = BTreeMap::new();
-        for record in self.volumes.values().filter(|record| record.key.app == app.key) {
+        for record in self.volumes_of(&app.key).filter(|record| !self.is_valkey_standby(&record.key)) {
             for (name, process) in release.spec.processes.iter().filter(|(_, process)| !process.once) {
                 if process.volumes().any(|name| name == record.key.name) {
                     let volume = (record.clone(), self.latest_backup(&record.key));

@@ -15,6 +15,14 @@ pub(super) fn assign(inputs: &Inputs, waited: Duration) -> Option<Decision> {
         return Some(Decision::quiet(Roles { incarnation: inputs.incarnation, ..roles.clone() }));
     }
 
+    if is_seed_chosen(inputs) {
+        return Some(Decision::quiet(Roles {
+            incarnation: inputs.incarnation,
+            blocked: None,
+            ..roles.clone()
+        }));
+    }
+
     let knows_data = |stored: &&Roles| stored.system_id.is_some();
     let stored = inputs.reports.values().filter_map(|report| report.roles.as_ref()).filter(knows_data);
     match stored.max_by_key(|stored| stored.version) {
@@ -41,11 +49,23 @@ pub(super) fn finish_creating(inputs: &Inputs) -> Option<Decision> {
         phase: Phase::Syncing,
         system_id: Some(seed.system_id?),
         floor: seed.position,
-        is_replicated: inputs.members > 1,
+        offset_base: seed.offset_base,
+        // An asynchronous seed may be a database in use, which must not wait for its first standby.
+        is_replicated: inputs.members > 1 && !inputs.is_asynchronous,
         last_timeline: seed.history.last()?.timeline,
         history: seed.history.clone(),
         ..inputs.revised()
     }))
+}
+
+/// Whether the restore of a cluster has chosen the volume of an asynchronous database, and no member knows yet.
+fn is_seed_chosen(inputs: &Inputs) -> bool {
+    let roles = &inputs.roles;
+    let mut stored = inputs.reports.values().filter_map(|report| report.roles.as_ref());
+    inputs.is_asynchronous
+        && roles.phase == Phase::Creating
+        && inputs.reports.len() >= inputs.members as usize
+        && stored.all(|stored| stored.version.generation < roles.version.generation)
 }
 
 fn create(inputs: &Inputs) -> Option<Decision> {
@@ -66,6 +86,11 @@ fn create(inputs: &Inputs) -> Option<Decision> {
 
 /// The seed's report, once it may be told to run. An empty one would create a database in place of the copy.
 fn seed(inputs: &Inputs) -> Option<&Report> {
+    let roles = &inputs.roles;
+    if inputs.is_asynchronous && roles.phase == Phase::Creating {
+        // Its data is whatever the chosen volume has.
+        return inputs.reports.get(&roles.primary?.slot);
+    }
     inputs
         .reports
         .get(&SEED_SLOT)

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// For a primary that is silent or has failed, and that no standby hears either.
 const DEAD_AFTER: Duration = Duration::from_secs(1);
+/// With asynchronous replication, whose standbys miss their primary only after a longer silence than the leader.
+const ASYNCHRONOUS_DEAD_AFTER: Duration = Duration::from_millis(250);
 /// For a primary that answers but admits no clients. It may be restarting.
 const CLOSED_AFTER: Duration = Duration::from_secs(4);
 /// For a primary that a standby still hears. Usually only its node process is restarting.
@@ -51,7 +53,11 @@ impl Decider {
         let (problem, patience) = match report.map(|report| report.state) {
             None if inputs.reports.contains_key(&primary.slot) => ("has lost its data", Duration::ZERO),
             None if is_heard => ("does not answer", UNHEARD_AFTER),
+            None if inputs.is_asynchronous => ("does not answer", ASYNCHRONOUS_DEAD_AFTER),
             None => ("does not answer", DEAD_AFTER),
+            Some(_) if report.is_some_and(|it| has_restarted(inputs, it)) => {
+                ("has restarted", Duration::ZERO)
+            }
             Some(State::Failed) => ("has failed", if is_heard { CLOSED_AFTER } else { DEAD_AFTER }),
             Some(State::Primary { .. }) if !roles.is_writable() => ("has no standby", STUCK_AFTER),
             Some(_) if !roles.is_writable() => ("does not start", STUCK_AFTER),
@@ -105,7 +111,10 @@ pub(super) fn elect(inputs: &Inputs, waited: Duration) -> Option<Decision> {
         (inputs.is_intact(report) || report.state == State::Starting) && position(inputs, report).is_none()
     };
     let is_awaited = |report: &Report| {
-        roles.accepts_loss || roles.successor == Some(report.member.slot) || is_needed(roles, report.member)
+        roles.accepts_loss
+            || inputs.is_asynchronous
+            || roles.successor == Some(report.member.slot)
+            || is_needed(roles, report.member)
     };
     if waited < FENCING_PATIENCE && inputs.reports.values().filter(is_unfenced).any(is_awaited) {
         return None;
@@ -113,10 +122,16 @@ pub(super) fn elect(inputs: &Inputs, waited: Duration) -> Option<Decision> {
 
     let fenced =
         || inputs.reports.values().filter_map(|report| Some((report.member, position(inputs, report)?)));
-    let safe = required_position(inputs).and_then(|required| {
+    let safe = required_position(inputs).and_then(|mut required| {
         let intact = inputs.reports.values().filter(|report| inputs.is_intact(report)).count();
+        let mut needs_witness = false;
+        if inputs.is_asynchronous {
+            // Any member may have acknowledged writes beyond the holders', and the primary's disk may be stale.
+            required = fenced().map(|(_, end)| end).fold(required, Lsn::max);
+            needs_witness = roles.is_replicated;
+        }
         let is_eligible = |(member, end): &(Member, Lsn)| {
-            *end >= required && (intact >= 2 || Some(*member) == roles.primary)
+            *end >= required && (intact >= 2 || Some(*member) == roles.primary && !needs_witness)
         };
         let rank = |(member, end): &(Member, Lsn)| {
             let is_requested = roles.successor == Some(member.slot);
@@ -160,7 +175,13 @@ pub(super) fn record_fork(inputs: &Inputs) -> Option<Decision> {
     }
 
     let history = winner.history[winner.history.len().saturating_sub(FORKS_KEPT)..].to_vec();
-    Some(Decision::quiet(Roles { phase: Phase::Syncing, history, blocked: None, ..inputs.revised() }))
+    Some(Decision::quiet(Roles {
+        phase: Phase::Syncing,
+        history,
+        offset_base: winner.offset_base,
+        blocked: None,
+        ..inputs.revised()
+    }))
 }
 
 /// Lets the primary acknowledge commits, once a standby has all those of its predecessors.
@@ -206,6 +227,13 @@ fn promote(inputs: &Inputs, winner: Member, floor: Lsn) -> Roles {
     }
 }
 
+/// Whether an asynchronous primary knows its role, and yet waits for an election.
+fn has_restarted(inputs: &Inputs, primary: &Report) -> bool {
+    let is_waiting =
+        primary.state == State::Fenced || primary.state == State::Starting && inputs.roles.is_writable();
+    inputs.is_asynchronous && primary.applied == inputs.roles.version && is_waiting
+}
+
 /// Whether the member's position would let the election do without the previous primary.
 fn is_needed(roles: &Roles, member: Member) -> bool {
     roles.holders.contains(&member) || roles.holders.is_empty() && roles.primary != Some(member)
@@ -244,11 +272,19 @@ fn position(inputs: &Inputs, report: &Report) -> Option<Lsn> {
 /// The reason that an election could not be finished without the primary.
 fn obstacle(inputs: &Inputs) -> Option<String> {
     let roles = &inputs.roles;
+    let primary = roles.primary.and_then(|primary| inputs.report_of(primary));
+    // A restarted primary tells where its own writes end, so no holder is needed.
+    let is_primary_fenced =
+        inputs.is_asynchronous && primary.is_some_and(|it| it.state == State::Fenced && inputs.is_intact(it));
+    if is_primary_fenced && !roles.is_replicated {
+        return None;
+    }
+
     let is_missing = |holder: &&Member| {
         roles.primary == Some(**holder)
             || holder_report(inputs, **holder).is_none_or(|it| !inputs.is_intact(it))
     };
-    if let Some(holder) = roles.holders.iter().find(is_missing) {
+    if !is_primary_fenced && let Some(holder) = roles.holders.iter().find(is_missing) {
         let problem = match inputs.reports.get(&holder.slot) {
             _ if roles.primary == Some(*holder) => return Some("no standby has all its commits yet".into()),
             None => "does not answer",

@@ -4,6 +4,9 @@
 //! Safety rests on the recorded roles alone. Timers only choose when to act, so a new leader, a wrong clock or a
 //! false suspicion can cost time but never a commit. `simulation` checks that.
 //!
+//! Valkey's replication is [asynchronous](Inputs::is_asynchronous). There, the same rules keep two primaries from
+//! taking writes for long, and choose the member that has the most.
+//!
 //! `adoption` gives a database its first roles, `election` replaces a primary, and `upkeep` changes the standbys
 //! of one that works.
 
@@ -23,6 +26,8 @@ use std::time::Duration;
 
 /// A member whose last report is older is silent. It reports twice a second.
 pub const REPORT_LIFETIME: Duration = Duration::from_secs(2);
+/// The same with asynchronous replication, whose members do not run queries in order to report.
+pub const ASYNCHRONOUS_REPORT_LIFETIME: Duration = Duration::from_secs(1);
 /// An operator's request lapses after this time, so that it cannot take effect in another situation.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
@@ -37,6 +42,9 @@ pub struct Inputs {
     /// The cluster's incarnation.
     pub incarnation: u64,
     pub seeding: Seeding,
+    /// The primary acknowledges a write before a standby has it. It cannot tell after a restart whether its disk has
+    /// all that its standbys have, so it then waits for an election.
+    pub is_asynchronous: bool,
     /// The slots whose nodes are draining.
     pub draining: BTreeSet<u32>,
     /// The slots whose data is about to be discarded.

@@ -213,3 +213,57 @@ fn rollout_restarts_standbys_one_at_a_time_and_then_switches_over() {
     let roles = scene.wait(1);
     assert_eq!((roles.phase, roles.stoppable), (Phase::SteppingDown, None));
 }
+
+/// As [`Scene::healthy`], for Valkey.
+fn asynchronous() -> Scene {
+    let mut scene = Scene::healthy();
+    scene.inputs.is_asynchronous = true;
+    scene
+}
+
+#[test]
+fn asynchronous_switchover_waits_for_the_primary_and_never_chooses_a_member_that_lacks_its_writes() {
+    for (position_of_2, winner) in [(120, 2), (100, 1)] {
+        let mut scene = asynchronous();
+        scene.inputs.roles.phase = Phase::Fencing;
+        scene.inputs.roles.successor = Some(2);
+        scene.report(1, State::Starting, 0);
+        scene.report(2, State::Fenced, position_of_2);
+        scene.report(3, State::Fenced, 100);
+        assert_eq!(scene.wait(5).phase, Phase::Fencing);
+
+        scene.report(1, State::Fenced, 120);
+        assert_eq!(scene.wait(1).primary, Some(member(winner)));
+    }
+}
+
+#[test]
+fn asynchronous_primary_that_restarts_on_a_stale_disk_loses_the_election() {
+    let mut scene = asynchronous();
+    scene.inputs.reports.clear();
+    scene.report(1, State::Fenced, 40);
+    assert!(scene.wait(20).blocked.is_some());
+    assert_eq!(scene.inputs.roles.version.epoch, 1);
+
+    scene.report(3, DISCONNECTED, 100);
+    assert_eq!(scene.wait(1).phase, Phase::Fencing);
+    scene.report(1, State::Fenced, 40);
+    scene.report(3, State::Fenced, 100);
+    assert_eq!(scene.wait(1).primary, Some(member(3)));
+}
+
+#[test]
+fn asynchronous_primary_without_a_standby_is_elected_again_after_a_restart() {
+    let mut scene = asynchronous();
+    let roles = &mut scene.inputs.roles;
+    roles.is_replicated = false;
+    roles.standbys.clear();
+    roles.holders = vec![member(1)];
+    scene.inputs.reports.clear();
+
+    scene.report(1, State::Fenced, 100);
+    assert_eq!(scene.wait(1).phase, Phase::Fencing);
+    scene.report(1, State::Fenced, 100);
+    assert_eq!(scene.wait(1).role_of(member(1)), Role::Primary { timeline: 2, commits: Commits::Refused });
+    assert_eq!(scene.events, ["the primary, member 1, has restarted; failing over"]);
+}

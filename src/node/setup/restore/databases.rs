@@ -2,7 +2,7 @@
 //!
 //! The saved roles describe disks that no longer exist, so they are dropped, and the restored data starts as a
 //! new database does. It gets one member: with three, it could commit nothing until another node has joined.
-//! The leader adds the others later.
+//! The leader adds the others later. A Valkey with members likewise keeps one of its volumes.
 
 use super::source::{Source, note_newer};
 use anyhow::Context;
@@ -109,6 +109,40 @@ pub(crate) fn start_on_base_backup(
         Arc::make_mut(app).scale.insert(database.engine.process(), 1);
     }
     Ok(database.first_volume(node, primary.created_at))
+}
+
+/// Leaves each Valkey with roles one member, whose volume `choose` selects. Returns the warnings for the operator.
+pub(crate) fn keep_one_valkey_member(
+    state: &mut ClusterState,
+    choose: impl Fn(&ClusterState, &Database) -> Option<u32>,
+) -> anyhow::Result<Vec<String>> {
+    let databases = state.databases.keys().filter_map(|key| state.valkey_with_roles(key));
+    let databases: Vec<Arc<Database>> = databases.cloned().collect();
+
+    let mut warnings = Vec::new();
+    for database in databases {
+        let Some(slot) = choose(state, &database) else { continue };
+        warnings.extend(plan_regrowth(state, &database)?);
+
+        let key = &database.key;
+        let others = state.volumes_of(key).filter(|record| record.key.slot != slot);
+        for volume in others.map(|record| record.key.clone()).collect::<Vec<_>>() {
+            state.volumes.remove(&volume);
+        }
+        if let Some(app) = state.apps.get_mut(key) {
+            Arc::make_mut(app).scale.insert(database.engine.process(), 1);
+        }
+        let roles = state.seeded_roles(&database, slot);
+        let single = Database { members: 1, skipped_slots: slot - 1, roles, ..Database::clone(&database) };
+        state.databases.insert(key.clone(), Arc::new(single));
+    }
+    Ok(warnings)
+}
+
+/// The slot of a Valkey's member that has the newest backup, or else that of its primary.
+pub(super) fn backed_up_slot(state: &ClusterState, database: &Database) -> Option<u32> {
+    let backed_up = state.last_backed_up_member(database, None).filter(|key| state.volumes.contains_key(key));
+    backed_up.map(|key| key.slot).or(database.roles.primary.map(|primary| primary.slot))
 }
 
 /// Has the leader add the other members later. Returns a warning if there are any.

@@ -16,7 +16,7 @@ mod source;
 mod take_over;
 mod volumes;
 
-pub(crate) use databases::start_on_base_backup;
+pub(crate) use databases::{keep_one_valkey_member, start_on_base_backup};
 pub use take_over::RestoreRole;
 
 use super::data_dir::DataDir;
@@ -103,6 +103,7 @@ pub(crate) fn restore(
             None => restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?,
         };
         warnings.extend(databases::restore(&source, &mut view.state, from.accepts_data_loss)?);
+        warnings.extend(keep_one_valkey_member(&mut view.state, databases::backed_up_slot)?);
         warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms, is_rehearsal)?);
         if is_rehearsal {
             // A snapshot is a little later than the state in it.

@@ -7,6 +7,7 @@
 //! To add a check, write its function, and give it a row in [`CHECKS`].
 
 use super::{callers, dependencies, exposure, readiness};
+use crate::public::failover::single_member;
 use crate::public::ingress::report::IngressReport;
 use crate::public::operations;
 use crate::public::workloads::configuration::passwords;
@@ -43,6 +44,7 @@ const CHECKS: &[Check] = &[
     // A list has a row for the dependency itself.
     of_one_app(DEPENDENCY_DOWN, |it| dependencies::check(it.state, it.app)),
     of_every_app("local-backups", |it| it.warn(it.state.same_machine_warning(&it.app.key))),
+    of_every_app("single-member", |it| single_member::check(it.state, it.app)),
     of_one_app("private-site-file", |it| it.warn(it.inspection.site_files.clone())),
     of_one_app("published-project", |it| it.warn(it.inspection.published_project.clone())),
     of_one_app("unencrypted-password", |it| it.warn(it.spec().and_then(passwords::warning))),

@@ -4,6 +4,7 @@ use crate::auth;
 use nodectl_controller::history::reliance;
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
+use nodectl_model::database::roles::{Phase, Roles};
 use nodectl_model::finding::{Finding, Level, Means};
 use nodectl_model::ids::AppKey;
 use nodectl_model::project::main_process;
@@ -51,7 +52,14 @@ fn is_down(state: &ClusterState, app: &App) -> bool {
 
     let mut instances = state.instances_of(&app.key).filter(|instance| instance.process == *process);
     !instances.any(|instance| state.counts_as_ready(instance) || instance.observed.has_completed())
-        || state.postgres(&app.key).is_some_and(|database| database.roles.is_down())
+        || state.database_with_roles(&app.key).is_some_and(|database| has_outage(&database.roles))
+}
+
+/// Connections only wait while a database is created, and during a switchover.
+fn has_outage(roles: &Roles) -> bool {
+    let is_planned =
+        roles.system_id.is_none() || roles.phase == Phase::SteppingDown || roles.successor.is_some();
+    roles.is_down() && (roles.blocked.is_some() || !is_planned)
 }
 
 fn is_outside_service_down(state: &ClusterState, key: &AppKey) -> bool {

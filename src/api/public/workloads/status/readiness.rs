@@ -73,7 +73,7 @@ pub(super) fn unplaced(case: &Case<'_>) -> Vec<Finding> {
 }
 
 /// Describes an instance's problem, if it has one.
-fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String> {
+pub(super) fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String> {
     let seen = &instance.observed;
     let name = instance.name();
     if let Some(node) = state.nodes.get(&instance.node).filter(|n| n.status == NodeStatus::Down) {

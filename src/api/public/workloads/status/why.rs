@@ -2,6 +2,7 @@
 
 use super::checks::{self, Case, DEPENDENCY_DOWN, INSTANCE_FAILING, Inspection, OPERATION, Reader, UNPLACED};
 use super::findings::{FAILING_REQUESTS, Findings, REJECTED_REQUESTS};
+use super::readiness::instance_problem;
 use crate::public::cluster::{conditions, nodes};
 use crate::public::workloads::target;
 use crate::public::{alerts, backups, failover, jobs, operations, tenants};
@@ -13,12 +14,11 @@ use nodectl_model::app::{App, Deployment, DeploymentStatus};
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::finding::{Finding, Level};
 use nodectl_model::ids::{AppKey, InstanceId, ProcessKey, TenantName};
-use nodectl_model::instance::{Desired, Phase};
 use nodectl_model::reason::LOG_SEPARATOR;
 use nodectl_model::syntax::target::Target;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
-use nodectl_scheduler::explain::{Finding as Fact, Standing, Subject, scheduling, why};
+use nodectl_scheduler::explain::{Finding as Fact, Subject, scheduling, why};
 
 /// The findings that explain bad requests better than the load of a client does.
 const OTHER_CAUSES: [&str; 3] = [DEPENDENCY_DOWN, DATABASE_LOCKED, Kind::NodeDown.as_str()];
@@ -60,8 +60,9 @@ impl Api {
         }
 
         findings.extend(self.explain_state(state, &subject, text));
-        findings.extend(alerts::explain(state, &subject, self.store.now()));
         findings.extend(conditions::explain(state, &subject, self.store.now()));
+        let alerts = alerts::explain(state, &subject, self.store.now(), &findings);
+        findings.extend(alerts);
         findings.extend(risks);
         if let Some(app) = app {
             let has_other_cause =
@@ -106,7 +107,7 @@ impl Api {
         };
 
         let facts = why(state, subject, now.max(state.now)).findings;
-        let mut findings: Vec<Finding> = facts.iter().map(|fact| of_scheduler(fact, name)).collect();
+        let mut findings: Vec<Finding> = facts.iter().map(|fact| of_scheduler(state, fact, name)).collect();
         findings.extend(found(Level::Note, "database", failover::show::explain(state, subject)));
         // For an app, these are among its checks.
         if matches!(subject, Subject::Node(_)) {
@@ -143,13 +144,15 @@ impl Api {
 }
 
 /// Gives a fact the code that `status` and alerts have for the same problem.
-fn of_scheduler(fact: &Fact, subject: &str) -> Finding {
+fn of_scheduler(state: &ClusterState, fact: &Fact, subject: &str) -> Finding {
+    let is_failing =
+        |id| state.instance(id).is_some_and(|instance| instance_problem(state, instance).is_some());
     let (level, code) = match fact {
         Fact::LastDeployment { status: DeploymentStatus::Failed | DeploymentStatus::Reverted, .. }
         | Fact::Held { .. } => (Level::Problem, DEPLOY_FAILED),
         Fact::Counts { ready, wanted, .. } if ready < wanted => (Level::Warning, TOO_FEW_REPLICAS),
         Fact::Unplaced(_) => (Level::Problem, UNPLACED),
-        Fact::Instance(standing) if is_failing(standing) => (Level::Problem, INSTANCE_FAILING),
+        Fact::Instance(standing) if is_failing(standing.id) => (Level::Problem, INSTANCE_FAILING),
         Fact::Deploying { .. } | Fact::LastDeployment { .. } => (Level::Note, "deployment"),
         Fact::Counts { .. } | Fact::NothingWanted { .. } | Fact::Unknown(_) => (Level::Note, "instances"),
         Fact::Instance(_) => (Level::Note, "instance"),
@@ -158,15 +161,6 @@ fn of_scheduler(fact: &Fact, subject: &str) -> Finding {
     };
     let subject = if let Fact::Instance(standing) = fact { standing.name.as_str() } else { subject };
     Finding::new(level, subject, fact.to_string()).with_code(code)
-}
-
-fn is_failing(instance: &Standing) -> bool {
-    let is_unwell = match instance.phase {
-        Phase::Backoff | Phase::Stopped => instance.failures > 0,
-        Phase::Running => !instance.message.is_empty(),
-        _ => false,
-    };
-    instance.desired == Desired::Run && (instance.node_is_down || is_unwell)
 }
 
 /// The lines of a finding. Those of an app's log get a prefix, so that clients can tell them from the next finding.
