@@ -40,6 +40,11 @@ pub struct Confinement<'a> {
 }
 
 impl<'a> Confinement<'a> {
+    /// The app that it is a copy of.
+    pub fn original_key(&self) -> AppKey {
+        self.preview.parent_key(self.app)
+    }
+
     /// `None` if `app` is not a preview.
     ///
     /// # Errors

@@ -29,7 +29,7 @@ def install_debian(directory):
 
 
 def load_heroku(debian, packages):
-    names = ["heroku/heroku:24-build", "heroku/heroku:24"]
+    names = ["heroku/heroku:26-build", "heroku/heroku:26"]
     load(
         names, debian, [HERE / "heroku", packages], {"User": "1000:1000", "Env": [PATH]}
     )
@@ -38,7 +38,7 @@ def load_heroku(debian, packages):
 def load_real_heroku(stack: Path, buildpacks: Path) -> None:
     """Loads Heroku's two images, and adds the buildpacks to the one that builds."""
     run("nodectl", "image", "load", stack)
-    name = "heroku/heroku:24-build"
+    name = "heroku/heroku:26-build"
     with tempfile.NamedTemporaryFile("w") as dockerfile:
         print(f"FROM {name}\nCOPY . /buildpacks", file=dockerfile, flush=True)
         run("nodectl", "image", "build", buildpacks, "-f", dockerfile.name, "-t", name)

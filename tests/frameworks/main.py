@@ -44,7 +44,7 @@ def main():
     parser.add_argument(
         "--stack",
         type=Path,
-        help="an archive of heroku/heroku:24-build and heroku/heroku:24",
+        help="an archive of heroku/heroku:26-build and heroku/heroku:26",
     )
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
     arguments = parser.parse_args()

@@ -46,7 +46,7 @@ SCRIPT
     cat >image/Dockerfile <<'DOCKERFILE'
 # Only the files of that image: an app that inherits its VOLUME is refused with several instances.
 FROM scratch
-COPY --from=postgres:18 / /
+COPY --from=postgres:19 / /
 COPY --chmod=755 migrate /app/bin/
 COPY busybox /opt/tool/
 WORKDIR /app

@@ -23,8 +23,8 @@ use tonic::transport::Channel;
 async fn world() -> World {
     let world = World::new().await;
     for (name, variable) in [
-        ("postgres:18", "PG_VERSION=18.1-1.pgdg13+2"),
-        ("postgres:18.2", "PG_VERSION=18.2-1.pgdg13+1"),
+        ("postgres:19", "PG_VERSION=19.1-1.pgdg13+2"),
+        ("postgres:19.2", "PG_VERSION=19.2-1.pgdg13+1"),
         ("postgres:17", "PG_VERSION=17.6-1.pgdg13+1"),
         ("valkey/valkey:9", "VALKEY_VERSION=9.0.0"),
     ] {
@@ -102,7 +102,7 @@ async fn database_gets_three_members_where_there_are_three_nodes() {
 
     add_nodes(&world);
     let status = create(&world, "postgres", "main").await;
-    assert_eq!((status.wanted_members, status.version.as_str()), (3, "18.1"));
+    assert_eq!((status.wanted_members, status.version.as_str()), (3, "19.1"));
     assert_eq!(create(&world, "valkey", "cache").await.wanted_members, 3);
 
     let state = world.store.state();
@@ -287,14 +287,14 @@ async fn minor_upgrade_rolls_and_growth_restarts_nothing() {
 
     let grown = databases(&world).update(to_members(3)).await.unwrap().into_inner();
     assert_eq!((grown.changed, grown.deployment), (true, 0));
-    assert!(!databases(&world).update(to_image("postgres:18")).await.unwrap().into_inner().changed);
+    assert!(!databases(&world).update(to_image("postgres:19")).await.unwrap().into_inner().changed);
     assert_refused(databases(&world).update(to_members(1)).await, "no running primary");
     assert_refused(databases(&world).update(to_image("postgres:17")).await, "--into NEW");
 
-    let request = v1::UpdateDatabaseRequest { memory_bytes: Some(1 << 30), ..to_image("postgres:18.2") };
+    let request = v1::UpdateDatabaseRequest { memory_bytes: Some(1 << 30), ..to_image("postgres:19.2") };
     let upgraded = databases(&world).update(request).await.unwrap().into_inner();
     assert_ne!(upgraded.deployment, 0);
-    assert_eq!(upgraded.database.unwrap().version, "18.2");
+    assert_eq!(upgraded.database.unwrap().version, "19.2");
     assert!(format!("{:?}", spec(&world, "main")).contains("shared_buffers = 256MB"));
 }
 

@@ -13,7 +13,7 @@ const SEARCH: &str = "app = 'search'\nenvironment.staging.app = 'search-staging'
 /// Has the databases `main` and `copy`, the secrets `live` and `trial`, and the app `search`.
 async fn world() -> World {
     let world = World::new().await;
-    world.name_image("postgres:18", &world.host.add_image_with_variable("PG_VERSION=18.1-1.pgdg13+2"));
+    world.name_image("postgres:19", &world.host.add_image_with_variable("PG_VERSION=19.1-1.pgdg13+2"));
     for name in ["main", "copy"] {
         let request =
             v1::CreateDatabaseRequest { engine: "postgres".into(), name: name.into(), ..Default::default() };

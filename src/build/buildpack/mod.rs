@@ -22,7 +22,7 @@ use super::executor::{Failure, Result, fail};
 use super::layer::{Attributes, Tree, Writer};
 use nodectl_model::app::secret::SecretRef;
 use nodectl_model::manifest::built::PROCESSES_LABEL;
-use nodectl_project::build_plan::{BuildPlan, CHOICES_LABEL, Inputs, Summary, go};
+use nodectl_project::build_plan::{BuildPlan, CHOICES_LABEL, HEROKU_VERSION, Inputs, Summary, go};
 use nodectl_project::languages::php;
 use nodectl_project::listing::{self, Listing};
 use nodectl_project::procfile;
@@ -35,7 +35,6 @@ use std::path::Path;
 pub const NODE_VERSION_LABEL: &str = "nodectl.node-version";
 /// Names the server whose workers `launch.sh` counts.
 const WORKERS_VARIABLE: &str = "NODECTL_WORKERS_FOR";
-const DEFAULT_STACK: &str = "heroku/heroku:24-build";
 
 /// A buildpack build. Empty values select the defaults.
 #[derive(Clone, Default)]
@@ -131,7 +130,7 @@ fn build_heroku(
     options: &Options,
 ) -> Result<Image> {
     let inputs = &request.inputs;
-    let stack = if inputs.stack.is_empty() { DEFAULT_STACK } else { &inputs.stack };
+    let stack = plan.stack.as_str();
     let heroku_version = stack.strip_prefix("heroku/heroku:").map(|tag| tag.trim_end_matches("-build"));
     let run_image = match (request.run_image.as_str(), heroku_version) {
         ("", Some(_)) => stack.trim_end_matches("-build"),
@@ -141,12 +140,13 @@ fn build_heroku(
     workspace.executor.log(&format!("-----> Building on {stack}"));
     let base = Image::load(workspace.store, workspace.executor.image(stack)?)?;
     let (uid, gid) = base.owner(base.config.text("User"))?;
+    let own_version = plan.choices.heroku_version.unwrap_or(HEROKU_VERSION).to_string();
     let variables = [
         ("BUILD_IMAGE", stack),
         ("RUN_IMAGE", run_image),
         ("APP_UID", &uid.to_string()),
         ("APP_GID", &gid.to_string()),
-        ("DEFAULT_STACK", &format!("heroku-{}", heroku_version.unwrap_or("24"))),
+        ("DEFAULT_STACK", &format!("heroku-{}", heroku_version.unwrap_or(&own_version))),
         ("SOURCE_VERSION", revision),
     ];
     let mut arguments = vec!["bash", "/tmp/platform/compile.sh", plan.mode.argument()];

@@ -22,7 +22,7 @@ pub struct Version {
 impl Engine {
     pub fn default_image(self) -> &'static str {
         match self {
-            Engine::Postgres => "postgres:18",
+            Engine::Postgres => "postgres:19",
             Engine::Valkey => "valkey/valkey:9",
         }
     }

@@ -12,6 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const CHOICES_LABEL: &str = "nodectl.build-choices";
 /// The program that starts the processes in an image from a builder.
 pub const LAUNCHER: &str = "/cnb/lifecycle/launcher";
+/// The version of Heroku's stack and builder for a new app.
+pub const HEROKU_VERSION: u32 = 26;
+/// That of the builds whose [`Choices`] name none.
+const FORMER_HEROKU_VERSION: u32 = 24;
 
 /// Empty values select the defaults.
 #[derive(Clone, Default)]
@@ -47,6 +51,8 @@ pub struct Inputs {
     pub current_processes: BTreeSet<String>,
     /// The choices of the build that made the serving image, if that is available.
     pub current_choices: Option<Choices>,
+    /// For a preview: [`Inputs::served_heroku_version`] of the app that it is a copy of.
+    pub original_heroku_version: Option<u32>,
     /// The reason that the serving image could not be read.
     pub image_failure: Option<String>,
     /// The release that serves did not take its Node.js version from `.nvmrc` or `.node-version`.
@@ -67,6 +73,8 @@ pub struct Choices {
     /// PHP and gunicorn get at least two workers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adds_workers: bool,
+    /// The version of Heroku's stack and builder, for the builds that name neither. `None` before 0.9.
+    pub heroku_version: Option<u32>,
 }
 
 impl Inputs {
@@ -95,6 +103,22 @@ impl Inputs {
     /// Whether the app serves, with a `web` command whose text matches.
     pub fn serves_with(&self, is_match: impl Fn(&str) -> bool) -> bool {
         self.is_serving && self.current_web.as_ref().is_some_and(|web| is_match(&web.join(" ")))
+    }
+
+    /// `None` unless buildpacks have built the serving image, or may have.
+    pub fn served_heroku_version(&self) -> Option<u32> {
+        match &self.current_choices {
+            Some(choices) => Some(choices.heroku_version.unwrap_or(FORMER_HEROKU_VERSION)),
+            None => self.image_failure.is_some().then_some(FORMER_HEROKU_VERSION),
+        }
+    }
+
+    /// An app keeps its version, until a build names a newer one.
+    pub(super) fn heroku_version(&self) -> u32 {
+        let kept = self.served_heroku_version().or(self.original_heroku_version).unwrap_or(HEROKU_VERSION);
+        let tag = self.stack.strip_prefix("heroku/heroku:").or(self.builder.strip_prefix("heroku/builder:"));
+        let named = tag.and_then(|tag| tag.trim_end_matches("-build").parse().ok());
+        kept.max(named.unwrap_or(0))
     }
 
     /// Whether the serving image was built without this choice.

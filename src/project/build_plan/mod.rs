@@ -20,7 +20,7 @@ mod workers;
 mod workspace;
 
 pub use error::Error;
-pub use inputs::{CHOICES_LABEL, Choices, Inputs, LAUNCHER, without_launcher};
+pub use inputs::{CHOICES_LABEL, Choices, HEROKU_VERSION, Inputs, LAUNCHER, without_launcher};
 pub use selection::Mode;
 pub use start::{Condition, Start};
 pub(crate) use summary::ANY_OUTPUT;
@@ -35,12 +35,12 @@ use crate::procfile::{self, Lines};
 use crate::unmarked;
 use std::collections::BTreeMap;
 
-const ARM64_BUILDER: &str = "heroku/builder:24";
-
 #[derive(Debug, Default)]
 pub struct BuildPlan {
     /// Empty for Heroku's classic buildpacks.
     pub builder: String,
+    /// The image that those run on.
+    pub stack: String,
     pub mode: Mode,
     /// Empty if the builder or the stack chooses.
     pub buildpacks: Vec<String>,
@@ -95,8 +95,15 @@ impl BuildPlan {
     /// The source is ambiguous, or cannot be built.
     pub fn of(inputs: &Inputs, source: &Listing<'_>, architecture: &str) -> Result<Self, Error> {
         let procfile = procfile::parse(&source.read("Procfile"))?;
+        let heroku_version = inputs.heroku_version();
+        let stack = match inputs.stack.as_str() {
+            "" => format!("heroku/heroku:{heroku_version}-build"),
+            named => named.to_owned(),
+        };
         let mut plan = Self {
             builder: inputs.builder.clone(),
+            stack,
+            choices: Choices { heroku_version: Some(heroku_version), ..Choices::default() },
             site_directory: inputs.site_directory.clone(),
             procfile: procfile.clone(),
             ..Self::default()
@@ -192,7 +199,7 @@ impl BuildPlan {
         selection::check_hugo(inputs, source)?;
         if selection::needs_builder(inputs, source, architecture) {
             self.say("Using Cloud Native Buildpacks, because the classic ones for this app need amd64");
-            ARM64_BUILDER.clone_into(&mut self.builder);
+            self.builder = format!("heroku/builder:{}", inputs.heroku_version());
         }
 
         let (mode, buildpacks) = match selection::choose(inputs, source, procfile) {

@@ -413,3 +413,27 @@ fn the_steps_before_a_replaced_development_server_are_named() {
     let warnings = plan(&[("package.json", package)], "x86_64").unwrap().warnings;
     assert!(warnings[1].starts_with("`prisma migrate deploy` is not run"), "{warnings:?}");
 }
+
+#[test]
+fn only_a_new_app_gets_the_newest_stack_and_builder() {
+    let files = [("package.json", r#"{"scripts": {"start": "node server.js"}}"#), ("server.js", "")];
+    let plan = |inputs: &Inputs, architecture| {
+        BuildPlan::of(inputs, &Listing::of_texts(&files), architecture).unwrap()
+    };
+    let after = |inputs: &Inputs| serving(plan(inputs, "x86_64").choices, "npm start");
+
+    let old = serving(Choices::default(), "npm start");
+    let moved = Inputs { stack: "heroku/heroku:26-build".into(), ..old.clone() };
+    for (case, inputs, version) in [
+        ("new", Inputs::default(), 26),
+        ("its second build", after(&Inputs::default()), 26),
+        ("from 0.8", old.clone(), 24),
+        ("its build after that", after(&old), 24),
+        ("its preview", Inputs { original_heroku_version: Some(24), ..Inputs::default() }, 24),
+        ("moved by its owner", after(&moved), 26),
+        ("from a Dockerfile", Inputs { current_choices: None, ..old.clone() }, 26),
+    ] {
+        assert_eq!(plan(&inputs, "x86_64").stack, format!("heroku/heroku:{version}-build"), "{case}");
+        assert_eq!(plan(&inputs, "aarch64").builder, format!("heroku/builder:{version}"), "{case}");
+    }
+}

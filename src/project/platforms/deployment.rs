@@ -196,7 +196,11 @@ impl Database {
     pub(super) fn set_postgres_version(&mut self, node: &Node<'_>) {
         let Some(version) = node.string() else { return };
         match version.split('.').next().and_then(|major| major.parse::<u32>().ok()) {
-            Some(major) if major >= 14 => self.image = Some(format!("postgres:{major}")),
+            Some(14) => {
+                self.image = Some("postgres:14".to_owned());
+                node.change("the image of this version gets no more updates; upgrade the database soon");
+            }
+            Some(major) if major > 14 => self.image = Some(format!("postgres:{major}")),
             Some(_) => node.change("this version is obsolete, so the database gets the current one"),
             None => node.refuse("must be a version, such as 17"),
         }

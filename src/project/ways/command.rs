@@ -135,7 +135,7 @@ impl Caller {
 /// The flags that select these buildpacks or, without any, the detected ones.
 pub fn buildpack_flags(names: &[String]) -> String {
     if names.is_empty() {
-        return "--stack heroku/heroku:24-build".to_owned();
+        return format!("--stack heroku/heroku:{}-build", crate::build_plan::HEROKU_VERSION);
     }
     names.iter().map(|name| format!("--buildpack {}", quote(name))).collect::<Vec<_>>().join(" ")
 }

@@ -54,7 +54,7 @@ fn a_deploy_of_a_repository_changes_nothing_that_its_plan_has_not_named() {
         let workspace = Workspace::start();
         // The image of a deployment file's database has the official name.
         workspace.ok(&format!("mkdir pg && tar -C pg -xf {}", postgres.display()));
-        workspace.ok(&format!("sed -i s/{}/postgres:18/ pg/manifest.json", postgres_image::TAG));
+        workspace.ok(&format!("sed -i s/{}/postgres:19/ pg/manifest.json", postgres_image::TAG));
         workspace.ok("(cd pg && tar -c *) | nodectl image load -");
         let _forge = Forge::start(workspace.directory.path(), "127.0.0.1:3000");
         follow(&table::read("repository_plans.txt").replace("$TOKEN", TOKEN), &workspace);

@@ -9,8 +9,8 @@ use nodectl_controller::archive::catalogue::{Description, Survey};
 use nodectl_controller::backups::Access;
 use nodectl_images::Pin;
 use nodectl_model::command::ImageRecord;
-use nodectl_model::database::Origin;
 use nodectl_model::database::origin::{Point, Source};
+use nodectl_model::database::{Engine, Origin};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -25,6 +25,13 @@ impl Api {
                 self.image_of_release(release).await?
             }
             (None, None, Some(saved)) => self.image_of_backup(new, saved, &mut pins).await?,
+            (None, None, None) if new.origin == Origin::Volumes && new.engine == Engine::Postgres => {
+                return Err(Fault::Invalid(format!(
+                    "only the version of Postgres that wrote the volumes of {} can read them: name it with --image, \
+                     as in the command that `db rm` printed",
+                    new.key
+                )));
+            }
             (image, ..) => {
                 let reference = image.as_deref().unwrap_or(new.engine.default_image());
                 Box::pin(self.image_to_deploy(&new.key.tenant, reference)).await?

@@ -87,6 +87,13 @@ pub(super) async fn request(
     if let Some(preview) = &preview {
         preview.apply(&mut spec);
         request.inputs.is_preview = true;
+
+        let key = preview.original_key();
+        if let Some(release) = state.app(&key).and_then(|it| state.release(&key, it.serving?)) {
+            let mut original = Box::<Request>::default();
+            add_earlier_choices(&mut original, host, &release.image).await;
+            request.inputs.original_heroku_version = original.inputs.served_heroku_version();
+        }
     }
     let configured = state.configure(&app, &spec);
     let configured =

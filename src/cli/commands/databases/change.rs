@@ -39,7 +39,7 @@ pub struct CreateArguments {
     /// 1, or 3 for failover [default: 3 if there are three nodes]
     #[arg(long, value_name = "N")]
     members: Option<u32>,
-    /// The official image, or one built from it [default: postgres:18 or valkey/valkey:9]
+    /// The official image, or one built from it [default: postgres:19 or valkey/valkey:9]
     #[arg(long, value_name = "REF")]
     image: Option<String>,
     /// Memory of each member [default: 512MB for Postgres, 256MB for Valkey]

@@ -93,9 +93,9 @@ fn read_source(section: &Section<'_>) -> SourceBuild {
             true => field.strings("a list of buildpacks", "[\"heroku/python\"]"),
             false => Some(vec![name(&field, "a buildpack", "\"heroku/python\"")?]),
         }),
-        builder: text("builder", "an image", "\"heroku/builder:24\""),
-        stack: text("stack", "an image", "\"heroku/heroku:24-build\""),
-        run_image: text("run_image", "an image", "\"heroku/heroku:24\""),
+        builder: text("builder", "an image", "\"heroku/builder:26\""),
+        stack: text("stack", "an image", "\"heroku/heroku:26-build\""),
+        run_image: text("run_image", "an image", "\"heroku/heroku:26\""),
         unused: section
             .get("unused")
             .and_then(|field| field.strings("a list of paths", "[\"fly.toml\"]"))

@@ -169,12 +169,13 @@ fn buildpacks(app: &mut App, top: &Node<'_>, input: &Input<'_>) {
 
     let stack = top.get("stack");
     match stack.string().as_deref().map(|name| name.strip_prefix("heroku-").unwrap_or(name)) {
-        None | Some("24") => {}
-        Some(version @ ("22" | "26")) => {
+        None => {}
+        Some(version @ ("22" | "24" | "26")) => {
             app.set("build.stack", format!("heroku/heroku:{version}-build"), &stack)
         }
-        Some(_) => stack
-            .change("the app is built on heroku-24, because today's buildpacks do not support this stack"),
+        Some(_) => stack.change(
+            "the app is built on the default stack, because today's buildpacks do not support this stack",
+        ),
     }
 }
 

@@ -83,7 +83,7 @@ pub struct BuildOptions {
     /// Build with this buildpack: a name, URL or path (repeatable)
     #[arg(long, conflicts_with_all = ["dockerfile", "target"], help_heading = HEADING)]
     pub buildpack: Vec<String>,
-    /// The stack or image that buildpacks run on [default: heroku/heroku:24-build]
+    /// The stack or image that buildpacks run on [default: heroku/heroku:26-build]
     #[arg(long, value_name = "IMAGE", conflicts_with_all = ["dockerfile", "target"], help_heading = HEADING)]
     stack: Option<String>,
     /// Build with this Cloud Native Buildpacks builder (experimental)
