@@ -45,7 +45,7 @@ def measure_node(image: str, data: str) -> tuple[float, float, float]:
         try:
             if not any(line.startswith("ready") for line in node.stdout or []):
                 raise SystemExit("the node did not start")
-            token = run(NODECTL, f"--addr=unix://{data}/api.sock", "user", "token", "add", "--kind=push")
+            token = run(NODECTL, f"--addr=unix://{data}/api.sock", "user", "token", "add", "--kind=push", "--role=deployer")
             growth = watch_memory(node.pid)
             return *push_and_pull(image, NODE, token.strip()), growth()
         finally:

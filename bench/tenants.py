@@ -47,7 +47,8 @@ class Cluster:
 
     def client(self, *flags: str) -> Callable[[str, object], None]:
         """Calls the API over one connection, with a new token."""
-        token = re.findall(r"nodectl1-\S+", self.run("user", "token", "add", "--kind=operator", *flags))[0]
+        rights = flags or ("--role=administrator",)
+        token = re.findall(r"nodectl1-\S+", self.run("user", "token", "add", "--kind=operator", *rights))[0]
         context = ssl.create_default_context(cafile=self.folder / "data/keys/authority.pem")
         context.check_hostname = False
         connection = http.client.HTTPSConnection("127.0.0.1", self.port, context=context)

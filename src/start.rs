@@ -56,7 +56,7 @@ pub fn member(options: MemberOptions) -> ExitCode {
             if is_there {
                 eprintln!(
                     "this machine is already in a cluster; starting its node. To add \
-                     nodes, run `nodectl user token add`"
+                     nodes, run `nodectl user token add --kind worker`"
                 );
             }
             !no_tokens && !is_there

@@ -194,7 +194,7 @@ fn login(is_loopback: bool, provider: Option<String>, notice: &str) -> Html {
                 p class="dim" {
                     "You got a sign-in key when you " a href="/ui/invite" { "accepted your invitation" }
                     ". In a terminal, " code { "nodectl dashboard" } " logs you in, and "
-                    code { "nodectl user token add --kind operator" } " makes a token."
+                    code { "nodectl user token add --kind operator --role ROLE" } " makes a token."
                 }
             }
         }

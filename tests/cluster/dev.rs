@@ -220,7 +220,7 @@ fn host_processes_survive_the_leader_and_only_their_user_changes_them() {
         command.env_remove("NODECTL_ADDR").env_remove("XDG_CONFIG_HOME").env("HOME", home.path());
         command.output().unwrap()
     };
-    let token = cluster.json(&["user", "token", "add", "--kind", "operator"]);
+    let token = cluster.json(&["user", "token", "add", "--kind", "operator", "--role", "administrator"]);
     let subnet = fs::read_to_string(cluster.data.join("loopback-subnet")).unwrap();
     let server = format!("{}.11:27400", subnet.rsplit_once('.').unwrap().0);
     let login = as_operator(&["login", &server, "--token", token["token"].as_str().unwrap()]);

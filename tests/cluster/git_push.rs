@@ -260,7 +260,8 @@ fn servers_and_workers_take_pushes_over_https_and_ssh() {
         stage.inside().enter();
         let (server, worker) = (stage.addresses()["node-1"], stage.addresses()[&workers::worker(stage)]);
         let ada = Workstation::new(stage.socket("node-1"));
-        ada.sh("nodectl git remote --https; nodectl user token add --kind push > ~/token").unwrap();
+        ada.sh("nodectl git remote --https; nodectl user token add --kind push --role deployer > ~/token")
+            .unwrap();
         ada.fails(
             &format!("git push https://git:wrong@{server}:7400/git/shop.git main"),
             "Authentication failed",

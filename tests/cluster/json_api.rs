@@ -142,7 +142,7 @@ fn curl_and_a_token_can_deploy_scale_and_follow_events() {
         load_image(stage);
         stage.inside().enter();
         let anonymous = Curl::of_node(stage, "node-1");
-        let (id, secret) = token(stage, &["--kind", "operator"]);
+        let (id, secret) = token(stage, &["--kind", "operator", "--role", "administrator"]);
         let api = anonymous.header(&format!("Authorization: Bearer {secret}"));
         assert_eq!(api.get("/api/v1/Apps/List").expect(200, "").json()["apps"], json!([]));
 
@@ -207,8 +207,11 @@ fn refuses_other_credentials(stage: &Stage, anonymous: &Curl, secret: &str) {
     list(anonymous.clone()).expect(401, "a token is required");
     list(anonymous.with(&["-u", &format!("x:{secret}")])).expect(401, "Bearer");
 
-    for options in [&["--kind", "metrics"][..], &["--kind", "worker"], &["--kind", "operator", "--uses", "1"]]
-    {
+    for options in [
+        &["--kind", "metrics"][..],
+        &["--kind", "worker"],
+        &["--kind", "operator", "--role", "administrator", "--uses", "1"],
+    ] {
         list(anonymous.header(&format!("Authorization: Bearer {}", token(stage, options).1)))
             .expect(401, "token");
     }

@@ -36,8 +36,11 @@ impl Client {
     fn new(server: &Node, kind: &str) -> Client {
         let dir = tempfile::tempdir().unwrap();
         std::fs::copy(server.data.join("keys/authority.pem"), dir.path().join("ca.crt")).unwrap();
-        let token =
-            server.json(&["user", "token", "add", "--kind", kind])["token"].as_str().unwrap().to_owned();
+        let role: &[&str] = if kind == "push" { &["--role", "deployer"] } else { &[] };
+        let token = server.json(&[&["user", "token", "add", "--kind", kind], role].concat())["token"]
+            .as_str()
+            .unwrap()
+            .to_owned();
         Client { token, dir }
     }
 

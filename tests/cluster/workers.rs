@@ -132,7 +132,10 @@ pub struct Person<'a> {
 
 impl Person<'_> {
     pub fn logs_in(stage: &Stage, address: Ipv4Addr) -> Person<'_> {
-        let made = stage.ok_at("node-1", &["user", "token", "add", "--kind", "operator", "-o", "json"]);
+        let made = stage.ok_at(
+            "node-1",
+            &["user", "token", "add", "--kind", "operator", "--role", "administrator", "-o", "json"],
+        );
         let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
         let home = tempfile::tempdir().expect("a folder");
         let operator = Person { stage, home, address: format!("https://{address}:7400") };

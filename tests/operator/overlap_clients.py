@@ -38,7 +38,7 @@ class Change:
 class Cluster:
     def __init__(self) -> None:
         first = Node()
-        token = first.query("user", "token", "add")["token"]
+        token = first.query("user", "token", "add", "--kind", "server")["token"]
         self.nodes = [first, Node(2, token), Node(3, token)]
         self.transcript: list[str] = []
         # The newest manual backup.

@@ -18,7 +18,7 @@ impl Authorizer {
         let invalid = || {
             Status::unauthenticated(
                 "the token is not a valid operator token; it may have expired or been revoked: create one with \
-                 `nodectl user token add --kind operator`",
+                 `nodectl user token add --kind operator --role ROLE`",
             )
         };
         let token = presented_token(authorization).ok_or_else(invalid)?;

@@ -66,7 +66,8 @@ impl PushGate {
         let Some(call) = self.api.authenticate(request, TokenKind::Push).await else {
             return Err((
                 StatusCode::UNAUTHORIZED,
-                "use a token from `nodectl user token add --kind push` as the password".into(),
+                "use a token from `nodectl user token add --kind push --role deployer` as the password"
+                    .into(),
             ));
         };
         let Some(((path, mode), receiver)) = endpoint(request).zip(self.api.host.git()) else {

@@ -154,6 +154,7 @@ fn add_owner(world: &World, name: &str, tenant: &str) {
         owners: Vec::new(),
         ended_sessions: Vec::new(),
         is_personal: false,
+        ends_logins: false,
     }));
     world.propose(Action::Login {
         token: "t0ken".into(),

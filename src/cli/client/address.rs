@@ -66,7 +66,7 @@ pub fn resolve(given: Option<&str>, context: Option<&str>) -> anyhow::Result<Add
                 Some(login) => Ok(Address::Mesh { addresses: vec![address.to_string()], login: Box::new(login) }),
                 None => Err(Failure::new(format!("you are not logged in at {address}"))
                     .hint(format!(
-                        "on a server of that cluster: nodectl user token add --kind operator\nthen here: nodectl login {address} --token …"
+                        "on a server of that cluster: nodectl user token add --kind operator --role ROLE\nthen here: nodectl login {address} --token …"
                     ))
                     .into()),
             },

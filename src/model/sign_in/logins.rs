@@ -60,7 +60,8 @@ impl Mapping {
 impl Operator {
     /// `None` if the login has expired or has no role.
     pub fn rights(&self, now: Timestamp) -> Option<Rights> {
-        if self.external.as_ref().is_some_and(|external| external.expires_at <= now) {
+        let ends_at = self.external.as_ref().map(|external| external.expires_at).or(self.expires_at);
+        if ends_at.is_some_and(|at| at <= now) {
             return None;
         }
         Rights::of_memberships(self.memberships.as_deref(), now)
@@ -134,6 +135,7 @@ impl ClusterState {
             ended_sessions: kept.as_ref().map(|kept| kept.ended_sessions.clone()).unwrap_or_default(),
             sponsor: None,
             key: None,
+            expires_at: None,
         };
 
         if kept.map_or(login.rights(self.now).is_some(), |kept| kept.memberships != login.memberships) {
@@ -289,6 +291,7 @@ mod tests {
             owners: vec![1],
             ended_sessions: Vec::new(),
             is_personal: false,
+            ends_logins: false,
             more_grants: Vec::new(),
         };
         assert!(apply(state, Action::CreateToken(token)));

@@ -116,6 +116,7 @@ mod tests {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
+            ends_logins: false,
             more_grants: Vec::new(),
         };
         assert!(apply(state, Action::CreateToken(token)));

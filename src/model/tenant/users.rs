@@ -148,6 +148,12 @@ impl ClusterState {
     pub(crate) fn end_expired_memberships(&mut self) {
         let now = self.now;
         self.end_memberships(|_, membership| membership.has_expired(now));
+
+        let administrators =
+            self.operators.values().filter(|user| user.expires_at.is_some_and(|at| at <= now));
+        for id in administrators.map(|user| user.id).collect::<Vec<_>>() {
+            self.operators.remove(&id);
+        }
     }
 
     /// Removes the memberships that `ends` selects, and each login that has none left.

@@ -267,10 +267,12 @@ pub async fn join(
         bail!("this token is for an operator: log in with it (`nodectl login {address} --token …`)");
     }
     if token.kind == Kind::Push {
-        bail!("this is a push token, not a join token: make one with `nodectl user token add`");
+        bail!("this is a push token, not a join token: make one with `nodectl user token add --kind worker`");
     }
     if token.kind == Kind::Metrics {
-        bail!("a metrics token cannot be used to join: create a join token with `nodectl user token add`");
+        bail!(
+            "a metrics token cannot be used to join: create a join token with `nodectl user token add --kind worker`"
+        );
     }
     if token.kind == Kind::Worker && choice.wish == RequestedRole::Server {
         bail!("this token is for workers: join without --server, or with a server token");

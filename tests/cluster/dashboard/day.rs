@@ -46,7 +46,7 @@ fn a_deployer_needs_no_terminal() {
         let Some(browser) = Browser::start() else { return crate::skipped::skipped("needs chromium-driver") };
         let day = Day { stage, browser, origin: format!("https://{node}:7400/ui") };
 
-        day.log_in(&[]);
+        day.log_in(&["--role", "administrator"]);
         day.sets_the_store(&directory.path().join("store"));
         day.log_in(&["--tenant", "default", "--role", "deployer"]);
         day.browser.until("return document.querySelectorAll('.top nav a').length === 6");

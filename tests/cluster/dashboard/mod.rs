@@ -70,7 +70,7 @@ struct Local {
 
 impl Local {
     fn start(stage: &Stage) -> Local {
-        Local::with_token(stage, token(stage, &["--kind", "operator"]))
+        Local::with_token(stage, token(stage, &["--kind", "operator", "--role", "administrator"]))
     }
 
     fn with_token(stage: &Stage, (token_id, secret): (String, String)) -> Local {
@@ -291,7 +291,8 @@ fn opens_a_shell_only_for_its_own_origin(anonymous: &Curl, session: &Curl) {
 }
 
 fn servers_share_a_session_until_it_is_revoked(stage: &Stage) {
-    let (anonymous, (id, secret)) = (Curl::of_node(stage, "node-1"), token(stage, &["--kind", "operator"]));
+    let (anonymous, (id, secret)) =
+        (Curl::of_node(stage, "node-1"), token(stage, &["--kind", "operator", "--role", "administrator"]));
     // Otherwise a browser's user could never get past the certificate warning.
     let certificate =
         || anonymous.with(&["-w", "%{certs}"]).get("/ui/login").expect(200, "BEGIN CERTIFICATE").body;
@@ -323,7 +324,8 @@ fn servers_share_a_session_until_it_is_revoked(stage: &Stage) {
 }
 
 fn opens_without_a_quorum(stage: &Stage) {
-    let (mut local, secret) = (Local::start(stage), token(stage, &["--kind", "operator"]).1);
+    let (mut local, secret) =
+        (Local::start(stage), token(stage, &["--kind", "operator", "--role", "administrator"]).1);
     stage.chaos("kill node-2");
     stage.chaos("kill node-3");
 

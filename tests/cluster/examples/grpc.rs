@@ -15,7 +15,7 @@ fn the_python_example_works_over_the_socket_and_over_tls() {
     on_own_network(move || {
         let node = start(1, "init");
         load(&node, "hello:1", json!({"Entrypoint": ["sh", "-c", "echo hello; exec httpd -f -p $PORT"]}));
-        let token = node.json(&["user", "token", "add", "--kind", "operator"]);
+        let token = node.json(&["user", "token", "add", "--kind", "operator", "--role", "administrator"]);
         let stubs = tempfile::tempdir().unwrap();
         let protoc =
             "$0 -m grpc_tools.protoc -I proto --python_out $1 --grpc_python_out $1 proto/nodectl/v1/*.proto";

@@ -249,7 +249,8 @@ fn cluster_recovers_after_clocks_that_ran_ahead_are_corrected() {
             let output = stage.person(home.path()).args(words).output().expect("it runs");
             if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
         };
-        let created = stage.ok_at("node-1", &["user", "token", "add", "--kind", "operator"]);
+        let created =
+            stage.ok_at("node-1", &["user", "token", "add", "--kind", "operator", "--role", "administrator"]);
         let token = created.split_whitespace().find(|word| word.starts_with("nodectl1-")).expect("a token");
         let address = format!("{}:7400", stage.addresses()["node-1"]);
         as_operator(&["login", &address, "--token", token]).expect("logs in");

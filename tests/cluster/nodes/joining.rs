@@ -65,7 +65,7 @@ fn retried_join_consumes_one_token_use() {
     on_own_network(|| {
         let mut first = node(1, &["init", "--zone", "a"]);
         let join = |n: u8, through: &str| {
-            let token = first.json(&["user", "token", "add", "--uses", "1"]);
+            let token = first.json(&["user", "token", "add", "--kind", "server", "--uses", "1"]);
             let token = token["token"].as_str().expect("a token");
             node(n, &["join", through, "--token", token, "--zone", "b"])
         };

@@ -23,7 +23,7 @@ fn roles(node: &Node) -> Vec<String> {
 fn two_nodes_and_a_witness_tolerate_losing_either_node() {
     on_own_network(|| {
         let mut first = node(1, &["init", "--zone", "a"]);
-        let token = first.json(&["user", "token", "add"]);
+        let token = first.json(&["user", "token", "add", "--kind", "server"]);
         let token = token["token"].as_str().expect("a token");
         let join = |zone| ["join", "127.0.0.1", "--token", token, "--zone", zone];
         let mut second = node(2, &join("b"));

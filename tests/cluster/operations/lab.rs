@@ -238,7 +238,11 @@ impl Host<'_> {
     }
 
     pub fn token(&self, kind: &str) -> String {
-        self.json(&format!("user token add --kind {kind}"))["token"].as_str().expect("a token").to_owned()
+        let role = if kind == "operator" { " --role administrator" } else { "" };
+        self.json(&format!("user token add --kind {kind}{role}"))["token"]
+            .as_str()
+            .expect("a token")
+            .to_owned()
     }
 
     pub fn join(&mut self, server: &Host, flags: &str) -> String {

@@ -83,7 +83,10 @@ fn machines_behind_nat_on_two_networks_form_one_cluster() {
             assert_contains(&added, &format!("is now node m{number} (voter)"));
             assert!(!added.contains("cannot be reached"), "{added}");
         }
-        assert_contains(&workstation("user token add --kind operator"), "nodectl login 203.0.113.");
+        assert_contains(
+            &workstation("user token add --kind operator --role viewer"),
+            "nodectl login 203.0.113.",
+        );
         let metrics = workstation("user token add --kind metrics");
         assert!(metrics.contains(":7400/metrics") && !metrics.contains(":7400,"), "{metrics}");
 
@@ -181,7 +184,7 @@ fn logins_name_the_public_ipv6_address_of_a_node_with_a_private_ipv4_one() {
     with_lab(|lab| {
         let mut host = lab.boot(1);
         host.start("init --label detected-address=2001:db8::1");
-        assert_contains(&host.ok("user token add --kind operator"), "[2001:db8::1]:7400");
+        assert_contains(&host.ok("user token add --kind operator --role viewer"), "[2001:db8::1]:7400");
     });
 }
 

@@ -8,6 +8,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+const ADMINISTRATOR: &str = "--role administrator";
+
 /// A caller with a login, and tokens for HTTP with the same rights.
 struct Caller {
     home: PathBuf,
@@ -19,6 +21,9 @@ struct Caller {
 impl Caller {
     fn new(stage: &Stage, home: PathBuf, options: &str) -> Self {
         let create = |kind: &str| {
+            // A push token is never an administrator's.
+            let options =
+                if kind == "push" && options == ADMINISTRATOR { "--tenant billing" } else { options };
             let line = format!("--kind {kind} {options}");
             token(stage, &line.split_whitespace().collect::<Vec<_>>())
         };
@@ -110,7 +115,7 @@ fn each_role_has_the_same_access_on_every_surface() {
             ("deployer", &caller("deployer", "--tenant billing --role deployer"), "rw rw rw rw -w"),
             ("token for the app", &ci, "rw rw rw rw -w"),
             ("owner", &caller("owner", "--tenant billing --role owner"), "rw rw rw rw -w"),
-            ("administrator", &caller("administrator", ""), "rw rw rw rw -w"),
+            ("administrator", &caller("administrator", ADMINISTRATOR), "rw rw rw rw -w"),
             ("another app", &caller("blog", "--tenant billing --role deployer --app blog"), "-- -- -- -- --"),
             ("another tenant", &caller("search", "--tenant search --role owner"), "-- -- -- -- --"),
             ("no credentials", &nobody, "-- -- -- -- --"),

@@ -133,7 +133,8 @@ fn check_app_token(at: &Workstation) {
 
 fn check_registry(at: &Workstation) {
     at.ok("token push --tenant a --role viewer > ~/viewer; token push --tenant a --app shop > ~/pusher");
-    at.ok("token push --tenant b > ~/other; token push > ~/root");
+    at.ok("token push --tenant b > ~/other; token push --role deployer > ~/default; token push --tenant a > ~/own");
+    at.fails("admin user token add --kind push --role administrator", "never an administrator's");
 
     let blob = at.word_after("oci viewer GET blog/manifests/1", "\"digest\"");
     for (request, status) in [
@@ -144,10 +145,11 @@ fn check_registry(at: &Workstation) {
         (format!("other GET blog/blobs/{blob}"), 404),
         (format!("other POST 'x/blobs/uploads/?mount={blob}&from=blog'"), 202),
         (format!("other POST 'x/blobs/uploads/?mount={blob}'"), 202),
-        (format!("root POST 'x/blobs/uploads/?mount={blob}' -H nodectl-tenant:a"), 201),
+        (format!("own POST 'x/blobs/uploads/?mount={blob}' -H nodectl-tenant:a"), 201),
         ("other GET blog/manifests/1 -H nodectl-tenant:a".into(), 403),
-        ("root GET blog/manifests/1".into(), 404),
-        ("root GET blog/manifests/1 -H nodectl-tenant:a".into(), 200),
+        ("default GET blog/manifests/1".into(), 404),
+        ("default GET blog/manifests/1 -H nodectl-tenant:a".into(), 403),
+        ("own GET blog/manifests/1 -H nodectl-tenant:a".into(), 200),
     ] {
         at.prints(&format!("oci {request}"), &format!("HTTP/1.1 {status}"));
     }

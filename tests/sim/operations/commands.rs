@@ -222,6 +222,7 @@ fn housekeeping(state: &ClusterState, node: NodeId) -> Vec<Action> {
         owners: Vec::new(),
         ended_sessions: Vec::new(),
         is_personal: false,
+        ends_logins: false,
         more_grants: Vec::new(),
     };
     let image = ImageRecord {

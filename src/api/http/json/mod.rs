@@ -96,7 +96,7 @@ impl Api {
             request.headers.contains_key(header::ORIGIN) || request.headers.contains_key("sec-fetch-site");
         match request.extensions.get::<Caller>() {
             None | Some(Caller::Stranger) => Err(Status::unauthenticated(
-                "a token is required: create one with `nodectl user token add --kind operator`, and send it as \
+                "a token is required: create one with `nodectl user token add --kind operator --role ROLE`, and send it as \
                  `Authorization: Bearer TOKEN`",
             )),
             // Any page can make a browser present its client certificate.

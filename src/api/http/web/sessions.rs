@@ -17,7 +17,7 @@ use nodectl_pki::mesh::Caller;
 use std::sync::Arc;
 
 const INVALID: &str = "this is not a valid invitation or operator token; it may have expired or been revoked: \
-    ask for a new invitation, or create a token with `nodectl user token add --kind operator`";
+    ask for a new invitation, or create a token with `nodectl user token add --kind operator --role ROLE`";
 
 pub(super) struct TokenSessions {
     api: Api,

@@ -236,6 +236,7 @@ fn of_new_token(request: v1::CreateTokenRequest) -> Subject {
             }));
             Subject { tenant: grant.tenant, app: grant.app.unwrap_or_default(), ..subject }
         }
+        None if request.is_administrator => subject.with("administrator").or_cluster(),
         None => subject.or_cluster(),
     }
 }

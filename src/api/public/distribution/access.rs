@@ -36,7 +36,8 @@ pub(super) async fn authenticate(api: &Api, request: &Parts) -> Result<RegistryC
         let call = Call::trusted(Origin::of(&request.extensions), &request.headers, method, rule)?;
         Call { name: "server".into(), ..call }
     } else {
-        let message = "log in with any username and a token from `nodectl user token add --kind push`";
+        let message =
+            "log in with any username and a token from `nodectl user token add --kind push --role deployer`";
         let call = api.authenticate(request, TokenKind::Push).await;
         Call { method: method.into(), rule, ..call.ok_or_else(|| Code::Unauthorized.error(message))? }
     };

@@ -7,6 +7,7 @@ use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::cluster::members::{Token as Record, TokenKind};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppName, TenantName};
@@ -77,9 +78,9 @@ impl Api {
             return Err(Fault::Invalid("--uses must be at least 1; omit it for unlimited uses".into()));
         }
 
-        let grant = resolve_grant(kind, message.grant)?;
+        let grant = resolve_grant(kind, message.grant, message.is_administrator)?;
         let more_grants = self.resolve_more_grants(grant.as_ref(), message.more_grants)?;
-        let login_lifetime = login_lifetime(kind, grant.as_ref(), message.login_lifetime_s)?;
+        let login_lifetime = login_lifetime(kind, message.login_lifetime_s)?;
 
         let of_kind = match kind {
             TokenKind::Server => Kind::Server,
@@ -99,6 +100,19 @@ impl Api {
         let lifetime = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
         let lifetime = message.lifetime_s.map_or(Some(lifetime), |s| (s > 0).then(|| Duration::from_secs(s)));
         let state = self.store.view().state;
+        let has_level_9 = state.feature_level >= LEVEL_9;
+        if login_lifetime.is_some() && grant.is_none() && !has_level_9 {
+            return Err(Fault::Conflict(
+                "an administrator's login can expire only once all nodes run nodectl 0.9".into(),
+            ));
+        }
+
+        let is_invitation = message.uses.is_some() && !message.is_personal;
+        let ends_logins = kind == TokenKind::Operator
+            && message.lifetime_s.is_some_and(|seconds| seconds > 0)
+            && login_lifetime.is_none()
+            && !message.has_lasting_logins
+            && !is_invitation;
         let owners = owners_for_caller(&state, grant.as_ref().map(|grant| &grant.tenant));
         let record = Record {
             id: token.id.clone(),
@@ -115,6 +129,7 @@ impl Api {
             sponsor: caller_account(&state),
             owners,
             is_personal: message.is_personal && !state.is_below_floor(),
+            ends_logins: ends_logins && has_level_9,
             ended_sessions: Vec::new(),
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
@@ -167,11 +182,22 @@ impl Api {
     }
 }
 
-/// The grant of a new token. `None`, the whole cluster, is only for an administrator who names no
-/// tenant, role or app.
-fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option<Grant>, Fault> {
+/// The grant of a new token. `None` is the whole cluster, which the kind or `is_administrator` must ask for.
+fn resolve_grant(
+    kind: TokenKind,
+    requested: Option<v1::Grant>,
+    is_administrator: bool,
+) -> Result<Option<Grant>, Fault> {
+    if is_administrator {
+        return check_administrator_token(kind, requested.is_some()).map(|()| None);
+    }
     if requested.is_none() && addressed_tenant("")?.is_none() {
-        return Ok(None);
+        let roles = match kind {
+            TokenKind::Operator => "viewer, deployer, owner or administrator (is_administrator in the API)",
+            TokenKind::Push => "viewer to pull, or deployer to push too",
+            TokenKind::Server | TokenKind::Worker | TokenKind::Metrics => return Ok(None),
+        };
+        return Err(Fault::Invalid(format!("name the token's role with --role: {roles}")));
     }
 
     let requested = requested.unwrap_or_default();
@@ -205,6 +231,24 @@ fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option
     Ok(Some(grant))
 }
 
+fn check_administrator_token(kind: TokenKind, has_grant: bool) -> Result<(), Fault> {
+    if caller_rights() != Rights::Administrator {
+        return Err(Fault::Denied("only an administrator can create an administrator's token".into()));
+    }
+
+    let problem = match kind {
+        TokenKind::Operator if has_grant => "an administrator has every role: leave out --app and --grant",
+        TokenKind::Operator => return Ok(()),
+        TokenKind::Push => {
+            "a push token is never an administrator's: use --role deployer, with --tenant for another tenant"
+        }
+        TokenKind::Server | TokenKind::Worker | TokenKind::Metrics => {
+            "only an operator token can be an administrator's: leave out --role"
+        }
+    };
+    Err(Fault::Invalid(problem.into()))
+}
+
 /// The account that logins with a member's new token belong to. `None` for an administrator.
 fn caller_account(state: &ClusterState) -> Option<Account> {
     let call = auth::current().filter(|call| call.rights != Rights::Administrator)?;
@@ -234,18 +278,13 @@ pub(super) fn owners_for_caller(state: &ClusterState, tenant: Option<&TenantName
     owners.unwrap_or_default()
 }
 
-fn login_lifetime(
-    kind: TokenKind,
-    grant: Option<&Grant>,
-    seconds: Option<u64>,
-) -> Result<Option<Duration>, Fault> {
+fn login_lifetime(kind: TokenKind, seconds: Option<u64>) -> Result<Option<Duration>, Fault> {
     let problem = match seconds {
         None => return Ok(None),
-        Some(0) => "--login-expires must be greater than zero; omit it for logins that do not expire",
+        Some(0) => "--login-expires must be greater than zero",
         Some(_) if kind != TokenKind::Operator => {
             "only an operator token makes logins: use --kind operator, or --expires for the token itself"
         }
-        Some(_) if grant.is_none() => "only the logins of a tenant's members can expire: add --role or --app",
         Some(seconds) => return Ok(Some(Duration::from_secs(seconds))),
     };
     Err(Fault::Invalid(problem.into()))

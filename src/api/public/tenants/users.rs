@@ -236,6 +236,7 @@ mod tests {
             ended_sessions: Vec::new(),
             sponsor: None,
             key: None,
+            expires_at: None,
         }
     }
 

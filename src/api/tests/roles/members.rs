@@ -60,7 +60,7 @@ async fn an_expired_login_is_refused_and_cannot_renew_its_certificate() {
 }
 
 #[tokio::test]
-async fn a_login_lifetime_needs_an_operator_token_of_a_tenant() {
+async fn a_login_lifetime_needs_an_operator_token_with_a_role() {
     let world = two_tenants().await;
     let administrator = world.user(None).await;
     let request =

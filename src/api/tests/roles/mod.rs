@@ -14,6 +14,7 @@ mod self_service;
 mod sensitive;
 mod staging;
 pub(super) mod table;
+mod tokens;
 
 use super::access::{World, world};
 use nodectl_base::clock;
@@ -121,6 +122,7 @@ impl World {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
+            ends_logins: false,
             more_grants,
             used: 0,
             grant,

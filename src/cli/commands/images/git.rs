@@ -216,7 +216,9 @@ async fn remote(args: RemoteArguments, client: Client) -> anyhow::Result<()> {
         out.note(format!("a push deploys the directory {subdirectory}"));
     }
     out.note(match (args.https, cluster.keys.is_empty()) {
-        (true, _) => "the password is a token from `nodectl user token add --kind push`".to_owned(),
+        (true, _) => {
+            "the password is a token from `nodectl user token add --kind push --role deployer`".to_owned()
+        }
         (false, true) => {
             "no SSH key may push yet: run `nodectl git key add ~/.ssh/id_ed25519.pub`".to_owned()
         }

@@ -435,7 +435,8 @@ pub(crate) async fn print_join_commands(
         ("log in from any machine:", TokenKind::Operator, "login"),
     ];
     for (what, kind, verb) in kinds {
-        let message = v1::CreateTokenRequest { kind: kind.into(), ..Default::default() };
+        let is_administrator = kind == TokenKind::Operator;
+        let message = v1::CreateTokenRequest { kind: kind.into(), is_administrator, ..Default::default() };
         let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
         let flags = if verb == "join" && nodectl_base::trial::is_enabled() {
             " --trial --listen 127.0.0.N:7400 --data-dir DIR"

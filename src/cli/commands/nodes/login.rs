@@ -90,7 +90,7 @@ pub(super) async fn with_token(
                 kind => format!("joining a {kind}"),
             }
         ))
-        .hint("create an operator token on a server: nodectl user token add --kind operator")
+        .hint("create an operator token on a server: nodectl user token add --kind operator --role ROLE")
         .into());
     }
 

@@ -51,23 +51,46 @@ impl From<TokenKind> for v1::TokenKind {
     }
 }
 
+#[derive(clap::ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenRole {
+    /// Reads status, logs and events, and plans deploys
+    Viewer,
+    /// Also deploys and operates apps
+    Deployer,
+    /// Also manages the tenant's users, tokens and network policy
+    Owner,
+    /// Controls the whole cluster; only for an operator token
+    Administrator,
+}
+
+impl TokenRole {
+    fn in_tenant(self) -> Option<RoleArgument> {
+        match self {
+            Self::Viewer => Some(RoleArgument::Viewer),
+            Self::Deployer => Some(RoleArgument::Deployer),
+            Self::Owner => Some(RoleArgument::Owner),
+            Self::Administrator => None,
+        }
+    }
+}
+
 #[derive(Args, Debug)]
 pub struct TokenCreateArguments {
     /// Token kind
-    #[arg(long, value_enum, default_value_t = TokenKind::Server)]
+    #[arg(long, value_enum)]
     pub kind: TokenKind,
     /// Lifetime: 90s, 5m, 24h, 7d or never [default: 24h; one year for metrics and push]
     #[arg(long, value_name = "DURATION")]
     pub expires: Option<String>,
-    /// Lifetime of each login made with a tenant's operator token: 1h, 30d or never [default: never]
+    /// Lifetime of each login made with an operator token: 1h, 30d or never [default: until --expires, if given]
     #[arg(long, value_name = "DURATION")]
     pub login_expires: Option<String>,
     /// Maximum number of uses [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: Option<u32>,
-    /// Limit an operator or push token to this role in the tenant [default: deployer in a tenant]
+    /// Role of an operator or push token; an administrator must name it, a tenant or an app [default: deployer]
     #[arg(long, value_enum)]
-    pub role: Option<RoleArgument>,
+    pub role: Option<TokenRole>,
     /// Limit that role to an app (repeatable)
     #[arg(long, value_name = "APP")]
     pub app: Vec<String>,
@@ -100,13 +123,16 @@ pub async fn run(verb: TokenVerb, client: Client) -> anyhow::Result<()> {
 
 async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let mut grants = grants::of_flags(args.role, args.app, args.grant).into_iter();
+    let mut grants =
+        grants::of_flags(args.role.and_then(TokenRole::in_tenant), args.app, args.grant).into_iter();
     let message = v1::CreateTokenRequest {
         kind: v1::TokenKind::from(args.kind).into(),
         lifetime_s: parse_lifetime(args.expires.as_deref())?,
         login_lifetime_s: parse_login_lifetime(args.login_expires.as_deref())?,
         uses: args.uses,
         is_personal: args.kind == TokenKind::Operator && args.uses.is_some(),
+        is_administrator: args.role == Some(TokenRole::Administrator),
+        has_lasting_logins: args.login_expires.as_deref() == Some("never"),
         grant: grants.next(),
         more_grants: grants.collect(),
     };
@@ -150,6 +176,9 @@ async fn send_revocation(client: &Client, id: String, force: bool) -> anyhow::Re
 
 /// Such as `, logins last 1h`. Empty if they do not expire.
 fn login_lifetime(token: &v1::Token) -> String {
+    if token.ends_logins {
+        return ", logins end with it".to_owned();
+    }
     let lifetime = token.login_lifetime_s.map(|seconds| Span(Duration::from_secs(seconds)));
     lifetime.map(|lifetime| format!(", logins last {lifetime}")).unwrap_or_default()
 }
@@ -212,6 +241,10 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
         record.id,
         login_lifetime(&record)
     ));
+
+    if record.grant.is_none() && !login_lifetime(&record).is_empty() {
+        out.note("a login that would be the cluster's only lasting administrator does not end");
+    }
 
     // Scripts run the output as a command, so the link is a note.
     if !reply.link.is_empty() {
@@ -300,6 +333,18 @@ async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
     let old = known.tokens.into_iter().filter_map(|view| view.token).find(|token| token.id == id);
     let old =
         old.ok_or_else(|| Failure::new(format!("token {id} not found: see `nodectl user token ls`")))?;
+    if old.kind() == v1::TokenKind::Push && old.grant.is_none() {
+        let hint = format!(
+            "make one for each tenant with `nodectl --tenant TENANT user token add --kind push --role deployer`, then run \
+             `nodectl user token rm {id}`"
+        );
+        return Err(Failure::new(format!(
+            "token {id} was not rotated: a new push token cannot cover the cluster"
+        ))
+        .hint(hint)
+        .into());
+    }
+
     let lifetime_s = old.expires_at_ms.map_or(0, |at| at.saturating_sub(old.created_at_ms) / 1000);
 
     let uses = old.uses_left.map(|left| left + old.used);
@@ -311,6 +356,8 @@ async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
         login_lifetime_s: old.login_lifetime_s,
         uses,
         is_personal: old.is_personal,
+        is_administrator: old.grant.is_none() && old.kind() == v1::TokenKind::Operator,
+        has_lasting_logins: !old.ends_logins,
         grant: old.grant,
         more_grants: old.more_grants,
     };

@@ -239,9 +239,9 @@ async fn invite(args: InviteArguments, client: &Client) -> anyhow::Result<()> {
         lifetime_s: token::parse_lifetime(args.expires.as_deref())?,
         login_lifetime_s: token::parse_login_lifetime(args.login_expires.as_deref())?,
         uses: Some(1),
-        is_personal: false,
         grant: Some(v1::Grant { tenant, ..grants.next().unwrap_or_default() }),
         more_grants: grants.collect(),
+        ..Default::default()
     };
     token::show(&out, token::issue(client, message).await?)?;
     if !out.is_json() {

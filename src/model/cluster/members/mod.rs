@@ -66,7 +66,7 @@ pub struct Token {
     pub grant: Option<Grant>,
     /// Further roles, in the tenant of `grant`.
     pub more_grants: Vec<Grant>,
-    /// How long each membership that the token gives lasts. `None`: no expiry.
+    /// How long each login that the token gives lasts.
     pub login_lifetime: Option<Duration>,
     /// The account of the member who created it. `None` for an administrator's token.
     pub sponsor: Option<Account>,
@@ -77,6 +77,8 @@ pub struct Token {
     pub ended_sessions: Vec<u64>,
     /// It is no invitation, although its uses are limited.
     pub is_personal: bool,
+    /// Its logins end at `expires_at`, unless it has a `login_lifetime`.
+    pub ends_logins: bool,
 }
 
 impl Token {
@@ -92,9 +94,18 @@ impl Token {
         self.grant.iter().chain(&self.more_grants).cloned().collect()
     }
 
+    /// The end of a login that is made at `now`. `None` if it lasts.
+    fn login_end(&self, now: Timestamp) -> Option<Timestamp> {
+        match self.login_lifetime {
+            Some(lifetime) => Some(now.saturating_add(lifetime)),
+            None if self.ends_logins => self.expires_at,
+            None => None,
+        }
+    }
+
     /// The memberships of a user who redeems the token at `now`. `None` for a cluster-wide token.
     pub(crate) fn memberships(&self, now: Timestamp) -> Option<Vec<Membership>> {
-        let expires_at = self.login_lifetime.map(|lifetime| now.saturating_add(lifetime));
+        let expires_at = self.login_end(now);
         let membership =
             |grant| Membership { grant, token: self.id.clone(), expires_at, adds_to_groups: false };
         self.grant.is_some().then(|| self.grants().into_iter().map(membership).collect())
@@ -119,6 +130,8 @@ pub struct Operator {
     /// That of its token, which it may outlast.
     pub sponsor: Option<Account>,
     pub key: Option<super::keys::key_rotation::LoginKey>,
+    /// The end of an administrator's login. Those of a member are in `memberships`.
+    pub expires_at: Option<Timestamp>,
 }
 
 /// The role that a joining node asks for.
@@ -387,6 +400,17 @@ impl ClusterState {
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
         self.end_expired_memberships();
 
+        // The only administrator's login lasts, so that the cluster always has one.
+        let is_lasting_administrator =
+            |user: &Arc<Operator>| user.memberships.is_none() && user.expires_at.is_none();
+        let mut expires_at = None;
+        if memberships.is_none()
+            && self.feature_level >= super::features::LEVEL_9
+            && self.operators.values().any(is_lasting_administrator)
+        {
+            expires_at = self.tokens.get(token).and_then(|token| token.login_end(self.now));
+        }
+
         let created_at = fx.command.at;
         let made = Operator {
             id: operator,
@@ -398,6 +422,7 @@ impl ClusterState {
             ended_sessions: Vec::new(),
             sponsor: self.tokens.get(token).and_then(|token| token.sponsor),
             key: None,
+            expires_at,
         };
 
         let name = made.label();

@@ -38,6 +38,7 @@ impl World {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
+            ends_logins: false,
             more_grants: Vec::new(),
             used: 0,
             grant: None,
@@ -75,6 +76,21 @@ fn node_with_plain_keys_cannot_become_a_server_beside_one_that_wraps() {
     assert_eq!(report(&mut world, 1, true), (1, [false, false, true]));
     assert_eq!(report(&mut world, 2, true), (0, [false, false, true]));
     assert_eq!(report(&mut world, 1, false), (0, [true, true, true]));
+}
+
+#[test]
+fn only_administrators_login_outlasts_its_token() {
+    let mut world = World::new();
+    world.state.feature_level = crate::cluster::features::LEVEL_9;
+    world.token(TokenKind::Operator, None);
+    let token = Token { id: "short".into(), ends_logins: true, ..Token::clone(&world.state.tokens["t"]) };
+    world.act(Action::CreateToken(token)).unwrap();
+
+    for (operator, expires_at) in [(1, None), (2, Some(Timestamp::from_unix_ms(1_060_000)))] {
+        let name = format!("operator-{operator}");
+        world.act(Action::Login { token: "short".into(), secret_hash: [1; 32], operator, name }).unwrap();
+        assert_eq!(world.state.operators[&operator].expires_at, expires_at);
+    }
 }
 
 fn raft_id(reply: Reply) -> Option<u64> {

@@ -23,6 +23,7 @@ impl From<&Token> for v1::Token {
             owners: owners_to_wire(&token.owners),
             ended_sessions: token.ended_sessions.clone(),
             is_personal: token.is_personal,
+            ends_logins: token.ends_logins,
         }
     }
 }
@@ -46,6 +47,7 @@ impl TryFrom<v1::Token> for Token {
             owners: owners_from_wire(&token.owners)?,
             ended_sessions: token.ended_sessions,
             is_personal: token.is_personal,
+            ends_logins: token.ends_logins,
         })
     }
 }
@@ -100,6 +102,7 @@ impl From<&Operator> for v1::Operator {
             ended_sessions: operator.ended_sessions.clone(),
             sponsor: operator.sponsor.map(|account| account.0),
             key: operator.key.map(Into::into),
+            expires_at_ms: operator.expires_at.map(ms),
         }
     }
 }
@@ -117,6 +120,7 @@ impl TryFrom<v1::Operator> for Operator {
             ended_sessions: operator.ended_sessions,
             sponsor: operator.sponsor.map(Account),
             key: operator.key.map(TryInto::try_into).transpose()?,
+            expires_at: operator.expires_at_ms.map(timestamp),
         })
     }
 }

@@ -176,6 +176,7 @@ fn token() -> impl Strategy<Value = Token> {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
+            ends_logins: false,
             more_grants: Vec::new(),
             used,
             grant: None,

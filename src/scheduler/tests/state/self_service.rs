@@ -33,6 +33,7 @@ fn token(id: &str, role: Role) -> Token {
         owners: Vec::new(),
         ended_sessions: Vec::new(),
         is_personal: false,
+        ends_logins: false,
         more_grants: Vec::new(),
         used: 0,
         grant: Some(Grant { tenant: name("billing"), role, app: None }),

@@ -132,6 +132,7 @@ impl Cluster {
             owners: Vec::new(),
             ended_sessions: Vec::new(),
             is_personal: false,
+            ends_logins: false,
             more_grants: Vec::new(),
             used: 0,
             grant: Some(Grant { tenant: name(tenant), role: Role::Viewer, app }),

@@ -329,8 +329,11 @@ impl Machine {
         }
 
         let (program, dir) = (&self.program, &self.data_dir);
+        // A server of the previous release has neither option, and makes a lasting administrator without them.
         let script = format!(
-            "{program} --addr unix://{dir}/api.sock user token add --kind operator --uses 1 --expires 10m -o json"
+            "rights='--role administrator --login-expires never'\n\
+             case $({program} --version) in *' 0.8.'*) rights= ;; esac\n\
+             {program} --addr unix://{dir}/api.sock user token add --kind operator $rights --uses 1 --expires 10m -o json"
         );
         let output = self.session.check(&script).await?;
         let created: Created = json_in(&output).context("the server printed no token")?;
