@@ -23,6 +23,7 @@ mod link;
 mod meter;
 mod parameters;
 mod program;
+mod readers;
 mod recovery;
 mod sampler;
 mod saved_settings;

@@ -23,7 +23,7 @@ pub(crate) struct Meter {
 
 /// A task that is started again after a pause.
 #[derive(Default)]
-struct Periodic<T> {
+pub(crate) struct Periodic<T> {
     /// Returns its result and the pause.
     task: Option<JoinHandle<(T, Duration)>>,
     due_at: Option<Instant>,
@@ -64,7 +64,7 @@ impl Meter {
 
 impl<T> Periodic<T> {
     /// Returns the result of a run that has ended, or starts one that is due.
-    async fn poll(&mut self, spawn: impl FnOnce() -> JoinHandle<(T, Duration)>) -> Option<T> {
+    pub async fn poll(&mut self, spawn: impl FnOnce() -> JoinHandle<(T, Duration)>) -> Option<T> {
         if let Some(task) = self.task.take_if(|task| task.is_finished()) {
             let (value, pause) = task.await.ok()?;
             self.due_at = Some(Instant::now() + pause);

@@ -11,7 +11,7 @@ use nodectl_model::database::manifest::{
 use nodectl_model::database::parameters::{Values, differing};
 use nodectl_model::database::protocol::{Fork, Lsn};
 use nodectl_model::database::usage::Usage;
-use nodectl_model::database::users::{self, login};
+use nodectl_model::database::users::{self, login, readers};
 use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, REPLICATION_USER, SUPERUSER};
 use std::time::Duration;
 use tokio::net::UnixStream;
@@ -69,11 +69,15 @@ pub(crate) struct Session {
 
 impl Session {
     pub async fn connect() -> Result<Self, Error> {
+        Self::connect_to("postgres").await
+    }
+
+    async fn connect_to(database: &str) -> Result<Self, Error> {
         let socket = format!("{SOCKET_DIR}/.s.PGSQL.{}", Engine::Postgres.port());
         let stream = UnixStream::connect(socket).await.map_err(|error| Error::Query(error.to_string()))?;
 
         let mut config = tokio_postgres::Config::new();
-        config.user(SUPERUSER).dbname("postgres").application_name("nodectl").options(OPTIONS);
+        config.user(SUPERUSER).dbname(database).application_name("nodectl").options(OPTIONS);
         let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(query_error)?;
         let connection = tokio::spawn(async move { drop(connection.await) });
 
@@ -110,6 +114,22 @@ impl Session {
 
     pub async fn execute(&self, sql: &str) -> Result<(), Error> {
         self.rows(sql).await.map(drop)
+    }
+
+    /// Gives the read-only users their grants on new objects. It uses sessions of its own, so that this one stays free.
+    pub async fn grant_to_readers(&self) -> Result<(), Error> {
+        let databases = self.rows(&readers::databases()).await?;
+        let mut result = Ok(());
+        for database in databases.iter().filter(|row| row.flag(1)) {
+            let grant = async { Self::connect_to(database.text(0)).await?.execute(&readers::grant()).await };
+            result = result.and(grant.await);
+        }
+        result?;
+
+        if databases.is_empty() || !databases.iter().all(|row| row.flag(1)) {
+            return Ok(());
+        }
+        self.execute(&readers::revoke_catalogs()).await
     }
 
     pub async fn terminate_clients(&self) -> Result<(), Error> {

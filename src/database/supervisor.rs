@@ -7,6 +7,7 @@ use crate::layout::{Environment, Layout, read_secret, remove, replace_file};
 use crate::link::Request;
 use crate::meter::Meter;
 use crate::parameters::{self, Context, Synced};
+use crate::readers::ReaderGrants;
 use crate::sampler::Sampler;
 use crate::saved_settings::Saver;
 use crate::server::Postmaster;
@@ -43,6 +44,7 @@ pub(crate) struct Supervisor {
     postmaster: Option<Postmaster>,
     sampler: Sampler,
     meter: Meter,
+    reader_grants: ReaderGrants,
     saver: Saver,
     disk: Disk,
     job: Option<JoinHandle<Result<Option<Survey>, Error>>>,
@@ -87,6 +89,7 @@ impl Supervisor {
             postmaster: None,
             sampler: Sampler::default(),
             meter: Meter::default(),
+            reader_grants: ReaderGrants::default(),
             saver: Saver::default(),
             disk: Disk::default(),
             job: None,
@@ -176,6 +179,12 @@ impl Supervisor {
         self.saver
             .update(self.sampler.session().ok().filter(|_| may_write), &self.status.parameters.values)
             .await;
+        if may_write
+            && let Some(session) = self.sampler.shared_session()
+            && let Some(problem) = self.reader_grants.update(session).await
+        {
+            log(format!("could not give the read-only users their grants: {problem}"));
+        }
     }
 
     async fn sync_parameters(&mut self) -> Result<(), Error> {

@@ -57,6 +57,12 @@ fn users_get_their_own_access_which_a_fork_does_not_inherit() {
         from_shop(&node, &writer, "CREATE SCHEMA later; CREATE TABLE later.t AS SELECT 42").unwrap();
         assert_eq!(from_shop(&node, &reader, "TABLE later.t").as_deref(), Ok("42"));
         assert_eq!(from_shop(&node, &in_database(&reader, "app_queue"), "TABLE jobs").as_deref(), Ok("7"));
+        from_shop(&node, &app, "CREATE DATABASE bare TEMPLATE template0").unwrap();
+        from_shop(&node, &in_database(&app, "bare"), "CREATE TABLE t AS SELECT 8").unwrap();
+        wait_for("the grant", 60, || from_shop(&node, &in_database(&reader, "bare"), "TABLE t"));
+        for catalog in ["pg_authid", "pg_shadow", "pg_user_mapping"] {
+            assert_fails(&node, &reader, &format!("TABLE {catalog}"), "permission denied");
+        }
         assert_fails(&node, &reader, "DELETE FROM later.t", "read-only transaction");
         for sql in ["DELETE FROM later.t", "CREATE TABLE own ()", "SET ROLE app"] {
             assert_fails(&node, &reader, &format!("BEGIN READ WRITE; {sql}"), "permission denied");

@@ -6,6 +6,7 @@
 
 pub(super) mod grants;
 pub mod login;
+pub mod readers;
 pub mod revoked;
 pub mod set_aside;
 
@@ -92,14 +93,21 @@ impl Catalog {
                 self.check_new(name, user, read_only)?;
                 let create = match read_only {
                     true => format!(
-                        "CREATE ROLE {role} IN ROLE pg_read_all_data; \
-                         ALTER ROLE {role} SET default_transaction_read_only = on;"
+                        "CREATE ROLE {role}; ALTER ROLE {role} SET default_transaction_read_only = on;"
                     ),
                     false => admin::create_app_alias(&role),
                 };
-                Ok(vec![script(format!(
+                let mut statements = vec![script(format!(
                     "BEGIN; {create} {log_in} COMMENT ON ROLE {role} IS '{MARK}'; COMMIT;"
-                ))])
+                ))];
+                if read_only {
+                    let grant = |database: &String| Statement::Script {
+                        database: database.clone(),
+                        sql: readers::grant(),
+                    };
+                    statements.extend(self.databases.iter().map(grant));
+                }
+                Ok(statements)
             }
             _ if !self.has_user(user) => Err(Rejection::NotFound(format!(
                 "database {name} has no user {user}: see `nodectl db user ls {name}`"
