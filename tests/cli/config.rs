@@ -157,6 +157,7 @@ fn config_show_lists_variable_origins() {
     let value = |variable: &str, value: &str, origin: &str, pending| ConfigValue {
         is_secret: false,
         is_hidden: false,
+        is_from_file: false,
         password: None,
         variable: variable.into(),
         value: value.into(),

@@ -104,6 +104,28 @@ fn a_password_that_is_a_word_of_the_compose_file_hides_only_its_variables() {
 }
 
 #[test]
+fn no_value_of_an_env_file_enters_a_converted_manifest() {
+    let directory = tempfile::tempdir().unwrap();
+    let compose = "services:
+      cache:
+        image: redis:7
+        command: [redis-server, --requirepass, '${DB_PW}']
+        env_file: cache.env
+        environment: { MODE: fast, CONNECTION: 'Host=db;Password=${DB_PW}' }";
+    std::fs::write(directory.path().join("compose.yaml"), compose).unwrap();
+    std::fs::write(directory.path().join(".env"), "DB_PW=not-real-1").unwrap();
+    std::fs::write(directory.path().join("cache.env"), "CHAT_HOOK=https://chat.test/not-real-2").unwrap();
+
+    let mut command = nodectl(directory.path(), &["project", "convert", "-o", "json"]);
+    command.env("TMPDIR", directory.path());
+    let converted: serde_json::Value = serde_json::from_str(&Run::of(command).stdout).unwrap();
+
+    let manifest = std::fs::read_to_string(directory.path().join("cache.nodectl.toml")).unwrap();
+    assert!(manifest.contains(r#"MODE = "fast""#) && !manifest.contains("not-real"), "{manifest}");
+    assert_eq!(converted["secrets"].as_array().unwrap().len(), 3, "{converted}");
+}
+
+#[test]
 fn a_value_in_another_encoding_is_reported_at_its_line() {
     let files: [(&str, &[u8]); 4] = [
         ("fly.toml", b"app = 'shop'\n[env]\nNAME = 'caf\xe9'"),

@@ -32,7 +32,7 @@ def export_before(node: Node, prediction: Prediction) -> None:
     if not changes_an_app(prediction):
         return
     shutil.rmtree(DIRECTORY, ignore_errors=True)
-    reply = json.loads(node.run("nodectl", "cluster", "export", DIRECTORY, "-o", "json"))
+    reply = json.loads(node.run("nodectl", "cluster", "export", DIRECTORY, "--with-values", "-o", "json"))
     # Otherwise a check that always fails would pass. A warning names a change that the next deploy makes.
     if not reply["warnings"]:
         node.run("nodectl", "apply", DIRECTORY, "--check")

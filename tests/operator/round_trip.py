@@ -27,7 +27,7 @@ CLUSTER_FILE = "nodectl-cluster.toml"
 
 
 def export(node: Node, directory: str) -> dict[str, str]:
-    node.run("nodectl", "cluster", "export", directory)
+    node.run("nodectl", "cluster", "export", directory, "--with-values")
     return read_files(Path(directory))
 
 

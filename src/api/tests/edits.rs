@@ -54,7 +54,7 @@ async fn change_config(world: &World, set: &[(&str, &str)], unset: &[&str]) {
         set: set.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
         unset: unset.iter().map(|name| (*name).to_owned()).collect(),
         roll: rolling(),
-        is_import: false,
+        ..Default::default()
     };
     v1::config_client::ConfigClient::new(world.channel.clone()).change(request).await.unwrap();
     world.settle();

@@ -42,6 +42,8 @@ pub struct Metadata {
     pub isolates_rehearsal: bool,
     /// Replaces `deploy.restore_point_timeout` for this release's own deploy.
     pub restore_point_timeout: Option<Duration>,
+    /// The variables whose values its manifest stated; see `secret::private_values`. Set from feature level 9.
+    pub file_variables: BTreeSet<String>,
     /// The process that each job inherits from, if the manifest has volumes.
     pub job_processes: std::collections::BTreeMap<crate::ids::ProcessName, crate::ids::ProcessName>,
 }
@@ -111,6 +113,12 @@ impl Edit {
         self.path == [IMAGE_KEY]
     }
 
+    /// Whether one of its values may be a credential.
+    pub fn is_private(&self) -> bool {
+        self.path.iter().any(|key| PRIVATE_KEYS.contains(&key.as_str()))
+            || self.original.iter().chain(&self.value).any(|value| value.starts_with('{'))
+    }
+
     /// Whether it only records that the manifest has taken over an added route or volume. A rollback to a release
     /// from before then must still keep that.
     pub fn is_adopted(&self) -> bool {
@@ -126,9 +134,7 @@ impl Edit {
 /// `process.web.memory = "1GB" (manifest: "512MB")`. It has no value that may be a credential.
 impl fmt::Display for Edit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_private = self.path.iter().any(|key| PRIVATE_KEYS.contains(&key.as_str()))
-            || self.original.iter().chain(&self.value).any(|value| value.starts_with('{'));
-
+        let is_private = self.is_private();
         let key = self.key();
         match (&self.original, &self.value) {
             (_, None) => write!(f, "{key} (removed)"),

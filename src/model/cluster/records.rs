@@ -73,6 +73,8 @@ records_and_areas! {
     areas {
         crate::app::former_name::RECORDS => App;
         crate::app::membership::FORMER_PROJECTS => Tenant;
+        crate::app::secret::private_values::APP_RECORDS => App;
+        crate::app::secret::private_values::SET_RECORDS => Tenant;
         crate::apply::secrets::kept_project_secrets::MARKS => Tenant;
         crate::apply::secrets::kept_secrets::MARKS => Tenant;
         backup::DIRECTORIES => Tenant;
@@ -161,6 +163,7 @@ records_and_areas! {
         pub DNS_DELIVERY: dns::records::Delivery = dns::records::DELIVERY => Cluster;
         pub DNS_NAME: dns::records::NameRecord = dns::records::NAMES => Cluster;
         pub DRILL: drill::DrillRecord = drill::KEY_PREFIX => AppSince(LEVEL_5);
+        pub(crate) FILE_VARIABLES: BTreeSet<String> = crate::app::secret::private_values::RECORDS => Cluster;
         pub JOB_HEALTH: job::Health = job::HEALTH_PREFIX => App;
         pub(super) NODE_FAILURES: quarantine::Record = quarantine::KEY_PREFIX => Cluster;
         pub OUTSIDE_STATUS: crate::outside::Status = crate::outside::STATUSES => Tenant;

@@ -26,15 +26,25 @@ impl Source {
         self.uses_placeholders = true;
     }
 
-    /// As [`Self::encrypt_passwords`], for manifests that people read and commit.
+    /// For manifests that people commit: makes a secret of each password, and of everything that contains a value from
+    /// outside the Compose files, whatever its name.
     ///
-    /// A password that the Compose files spell out is committed already, and may be a word such as `postgres`. Other
-    /// variables and commands that contain it therefore stay readable.
-    pub fn separate_passwords(&mut self) -> io::Result<()> {
+    /// A value that the files spell out is committed already, and may be a word such as `postgres`. Other variables and
+    /// commands that contain it therefore stay readable.
+    pub fn separate_private_values(&mut self) -> io::Result<()> {
         let written: String =
             self.files.iter().map(|file| dotenv::read_text(file)).collect::<io::Result<_>>()?;
         self.encrypt_passwords();
-        self.secret_values.retain(|password| !written.contains(password.as_str()));
+
+        let used = self.inputs.values.iter().filter(|(name, _)| *name != "COMPOSE_PROJECT_NAME");
+        let mut values: Vec<String> = used.map(|(_, value)| value.clone()).collect();
+        for (_, service) in self.services() {
+            values.extend(
+                entries(&service["environment"]).filter_map(|(_, value)| value.as_str()).map(str::to_owned),
+            );
+        }
+        self.secret_values.extend(values);
+        self.secret_values.retain(|value| !written.contains(value.as_str()));
         Ok(())
     }
 

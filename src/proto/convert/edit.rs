@@ -62,6 +62,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
             requires_task_volumes: metadata.requires_task_volumes,
             restore_point_timeout_ms: metadata.restore_point_timeout.map(millis),
             isolates_rehearsal: metadata.isolates_rehearsal,
+            file_variables: metadata.file_variables.iter().cloned().collect(),
             job_processes: metadata
                 .job_processes
                 .iter()
@@ -91,6 +92,7 @@ impl From<v1::ReleaseMetadata> for Metadata {
             requires_task_volumes: metadata.requires_task_volumes,
             restore_point_timeout: metadata.restore_point_timeout_ms.map(Duration::from_millis),
             isolates_rehearsal: metadata.isolates_rehearsal,
+            file_variables: metadata.file_variables.into_iter().collect(),
             job_processes: metadata
                 .job_processes
                 .iter()

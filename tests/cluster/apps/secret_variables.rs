@@ -107,9 +107,27 @@ fn a_password_reaches_the_app_but_not_an_export_which_still_matches() {
         assert_eq!(host.ok("exec shop -- sh -c 'echo $SMTP_PASSWORD'"), "hunter1\n");
         assert_eq!(host.ok("config get API_TOKEN --set common"), "hunter2\n");
 
+        host.ok("config set DB_PW=hunter4 -a shop");
+        host.ok("config set HOOK=hunter5 --set common");
+        host.ok("app set env.DSN=hunter6 -a shop");
+
+        host.ok("cluster export full --with-values");
+        for value in ["hunter1", "hunter2", "hunter4", "hunter5", "hunter6"] {
+            assert_contains(&host.shell("cat full/*"), value);
+        }
         host.ok("cluster export copy");
         assert!(!host.shell("cat copy/*").contains(PASSWORD));
         assert_contains(&host.shell("cat copy/*"), "redis://localhost");
         host.ok("apply copy --check");
+
+        // A file removes only the variables that it gave.
+        for variables in ["A = '1'", ""] {
+            host.shell(&format!(
+                "mkdir -p sets && echo \"config.common = {{ {variables} }}\" >sets/nodectl-cluster.toml"
+            ));
+            host.ok("apply sets");
+        }
+        assert_eq!(host.ok("config get HOOK --set common"), "hunter5\n");
+        host.fails("config get A --set common");
     });
 }

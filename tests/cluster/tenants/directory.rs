@@ -246,12 +246,14 @@ fn apply_leaves_alone_a_secret_of_a_config_set_that_the_file_lacks() {
     with_lab(|lab| {
         let admin = lab.init("");
         await_level(&admin);
-        write(lab, FILE, "config.common.REGION = 'eu'");
+        write(lab, FILE, "config.common = { REGION = 'eu', COLOR = 'red' }");
         admin.ok("apply site");
-        admin.ok("config set --set common ENCRYPTION_KEY=not-a-real-key COLOR=red");
+        admin.ok("config set --set common ENCRYPTION_KEY=not-a-real-key SIZE=large");
 
+        write(lab, FILE, "config.common.REGION = 'eu'");
         assert_eq!(results(&admin, "", "site"), "config.common=applied exit 0");
         assert_contains(&admin.ok("config get ENCRYPTION_KEY --set common"), "not-a-real-key");
+        assert_contains(&admin.ok("config get SIZE --set common"), "large");
         admin.fails("config get COLOR --set common");
 
         let check = apply(&admin, "", "site --check");

@@ -4,11 +4,12 @@ use super::base_release;
 use crate::public::workloads::rollout::rules::{self, Occasion};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::Release;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::describe::differences;
 use nodectl_model::app::edit::Edit;
 use nodectl_model::app::secret::passwords;
+use nodectl_model::app::secret::private_values::OMITTED;
+use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::built::{PROCESSES_LABEL, REVISION_LABEL};
 use nodectl_model::manifest::edit::Draft;
@@ -16,7 +17,12 @@ use nodectl_model::task::Kind;
 use nodectl_proto::v1;
 
 impl Api {
-    pub(super) async fn export_app(&self, key: &AppKey, names_image: bool) -> Result<v1::ExportReply, Fault> {
+    pub(super) async fn export_app(
+        &self,
+        key: &AppKey,
+        request: &v1::AppRequest,
+    ) -> Result<v1::ExportReply, Fault> {
+        let names_image = request.names_image;
         let state = self.view(false).await?.state;
         let stored = base_release(&state, key)?;
         let release = without_replaced_values(&state, &stored);
@@ -24,11 +30,16 @@ impl Api {
         let is_static_site = image.facts().is_static_site;
         let pinned = pinned_reference(&release).filter(|_| names_image);
         let reference = pinned.unwrap_or_else(|| self.image_reference(&state, &release));
-        let mut draft = Draft::new(&key.app, &reference, &release.spec, is_static_site);
+        let mut shown = AppSpec::clone(&release.spec);
+        if request.omits_values {
+            shown.omit_private_values();
+        }
+        let mut draft = Draft::new(&key.app, &reference, &shown, is_static_site);
         let mut notes: Vec<String> =
             self.export_warning(state.clone(), &release, &draft).await.into_iter().collect();
-        let of_processes = release.spec.all_processes().flat_map(|process| &process.env);
-        let passwords = passwords::among(release.spec.manifest_env().iter().chain(of_processes)).join(", ");
+        let of_processes = shown.all_processes().flat_map(|process| &process.env);
+        let written = shown.manifest_env().iter().chain(of_processes).filter(|(_, value)| *value != OMITTED);
+        let passwords = passwords::among(written).join(", ");
         if !passwords.is_empty() {
             notes.push(format!(
                 "warning: the manifest has the value of {passwords}: to keep it out of git, move it to `nodectl config set`"

@@ -35,7 +35,7 @@ const CHANGES_MAX: usize = 100;
 impl v1::edits_server::Edits for Api {
     async fn export(&self, request: Request<v1::AppRequest>) -> Result<Response<v1::ExportReply>, Status> {
         let key = app_key(&request.get_ref().tenant, &request.get_ref().app)?;
-        Ok(Response::new(Box::pin(self.export_app(&key, request.get_ref().names_image)).await?))
+        Ok(Response::new(Box::pin(self.export_app(&key, request.get_ref())).await?))
     }
 
     async fn set(&self, request: Request<v1::EditRequest>) -> Result<Response<v1::EditReply>, Status> {

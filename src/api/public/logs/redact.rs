@@ -1,4 +1,4 @@
-//! Hides an app's secrets in its output from viewers. A deployer can read them in a container anyway.
+//! Hides an app's secrets and private values in its output from viewers. A deployer can read them in a container anyway.
 //!
 //! The stored logs stay as the app wrote them, so a value that becomes a secret later is hidden too.
 
@@ -14,6 +14,9 @@ use nodectl_model::ids::{AppKey, ReleaseNumber, SecretName};
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1::{self, task_event::Event};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A shorter private value, such as `production`, is also an ordinary word of a log.
+const PRIVATE_BYTES_MIN: usize = 12;
 
 /// An instance, its attempt, and stdout or stderr.
 type StreamKey = (u64, u32, u32);
@@ -129,14 +132,18 @@ impl Redactor {
     fn refresh(&mut self) {
         let view = self.api.store.shared_view();
         if self.index.replace(view.state.index) != Some(view.state.index) {
-            self.learn_plain_passwords(&view.state);
+            self.learn_variables(&view.state);
             self.learn_secrets(&view.state);
         }
     }
 
-    /// Those of a manifest's `[env]`, and those that an earlier version stored unencrypted.
-    fn learn_plain_passwords(&mut self, state: &ClusterState) {
+    /// The long private values, and the passwords among the short ones and in a manifest.
+    fn learn_variables(&mut self, state: &ClusterState) {
         for release in state.releases_of(&self.app).filter(|it| self.read_releases.insert(it.number)) {
+            for value in release.spec.private_values().filter(|value| value.len() >= PRIVATE_BYTES_MIN) {
+                self.known.add(value.as_bytes());
+            }
+
             let of_processes = release.spec.all_processes().flat_map(|process| &process.env);
             for (name, value) in release.spec.env.iter().chain(of_processes) {
                 for password in password_in(name, value).into_iter().chain(url_password(value)) {

@@ -8,6 +8,7 @@ mod dependencies;
 mod grants;
 mod members;
 mod passwords;
+mod private_values;
 mod revocation;
 mod scoping;
 mod self_service;

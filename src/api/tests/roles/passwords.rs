@@ -103,7 +103,7 @@ async fn repeating_an_unencrypted_password_makes_no_release() {
     assert_eq!(deployer.call("Apps/Deploy", request).await.unwrap()["release"], "1");
 
     let status = deployer.ok("Apps/Status", json!({"target": "shop"})).await;
-    assert!(status.contains("stored unencrypted: API_KEY;"), "{status}");
+    assert!(status.contains("stored as plain variables: API_KEY;"), "{status}");
     assert!(
         deployer.ok("Edits/Export", json!({"app": "shop"})).await.contains("has the value of ADMIN_PASSWORD")
     );

@@ -75,7 +75,7 @@ pub fn run(args: ConvertArguments) -> anyhow::Result<()> {
     }
 
     let mut source = args.compose.options(given, PathBuf::new()).load()?;
-    source.separate_passwords()?;
+    source.separate_private_values()?;
     let project = source.translate(Target::Import)?;
 
     let as_named = source.files[0].parent().unwrap_or(Path::new(""));
@@ -126,7 +126,7 @@ fn save_secrets(project: &Project) -> anyhow::Result<Vec<SecretFile>> {
     Ok(files)
 }
 
-/// Manifests are private too, since a password may have a name that is not recognized.
+/// Manifests are private too, since a build argument may hold a password.
 fn write_private(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
     file.and_then(|mut file| file.write_all(content))
@@ -143,15 +143,14 @@ fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
     }
 
     if let Some(directory) = import.secrets.first().and_then(|secret| secret.path.parent()) {
-        out.line("\nThe manifests have secrets in place of passwords. Store those first:")?;
+        out.line("\nThe manifests have secrets in place of passwords and of values from env files. Store those first:")?;
         for SecretFile { name, path } in &import.secrets {
             out.line(format!("  nodectl secret set {name} --exact < {}", quoted(path)?))?;
         }
         out.line(format!("  rm -r {}", quoted(directory)?))?;
     }
 
-    out.line("\nPasswords are found by their variables' names, so check the manifests for others before you commit them.")?;
-    out.line("Deploy in this order:")?;
+    out.line("\nDeploy in this order:")?;
     for manifest in &import.manifests {
         out.line(format!("  nodectl deploy -f {}", quoted(&manifest.path)?))?;
     }

@@ -4,6 +4,7 @@
 pub mod concealed;
 pub mod database_url;
 pub mod passwords;
+pub mod private_values;
 
 use super::AppSpec;
 use crate::ids::{AppKey, ProcessName, SecretName, TenantName};

@@ -1,4 +1,4 @@
-//! Recognizes the variables that hold passwords. Config, `--env`, Compose, exports and logs all use this rule.
+//! Recognizes the variables that hold passwords. Listings mask them, and logs hide even the short ones.
 
 /// A shorter value occurs in other text by chance.
 pub const PASSWORD_BYTES_MIN: usize = 6;

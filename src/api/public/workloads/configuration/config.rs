@@ -12,6 +12,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::config::{ConfigKey, Origin, Owner};
 use nodectl_model::app::secret::{SecretId, SecretRef};
+use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, ConfigSetName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
@@ -35,10 +36,15 @@ impl v1::config_server::Config for Api {
     ) -> Result<Response<v1::ShowConfigReply>, Status> {
         let key = key_of(request.into_inner().key)?;
         let state = self.view(false).await?.state;
-        let reply = match &key.owner {
+        let mut reply = match &key.owner {
             Owner::App(_) => show_app(self, &state, &key)?,
             Owner::Set(set) => show_set(self, &state, &key, set)?,
         };
+
+        let from_file = state.file_variables(&key);
+        for value in &mut reply.values {
+            value.is_from_file = from_file.contains(&value.variable);
+        }
 
         Ok(Response::new(reply))
     }
@@ -154,7 +160,14 @@ impl Api {
         }
 
         let roll = Roll::new(Some(requested), &key.to_string(), &touched)?;
-        let add_change = |transaction: &mut Transaction| self.add_config_update(transaction, &update);
+        let add_change = |transaction: &mut Transaction| -> Result<Vec<String>, Fault> {
+            let changed_secrets = self.add_config_update(transaction, &update)?;
+            if !request.file_variables.is_empty() && state.feature_level >= LEVEL_9 {
+                let record = transaction.state().record_file_variables(&key, &request.file_variables);
+                transaction.add(Action::ChangeSettings(vec![record]))?;
+            }
+            Ok(changed_secrets)
+        };
         let mut transaction = self.transaction(&state);
         let changed_secrets = add_change(&mut transaction)?;
         let mut changed = changed_variables(&state, &key, &update.plain, &changed_secrets);
@@ -422,6 +435,7 @@ fn show_app(api: &Api, state: &ClusterState, key: &ConfigKey) -> Result<v1::Show
     let value = |(variable, value): (&String, &String)| v1::ConfigValue {
         is_secret: false,
         is_hidden: false,
+        is_from_file: false,
         password: None,
         variable: variable.clone(),
         value: value.clone(),

@@ -258,13 +258,16 @@ impl Api {
     }
 }
 
-/// Names the passwords that a release has unencrypted from a config, where an earlier version stored them.
+/// Names the passwords that a release has as plain variables from a config, where an earlier version stored them.
 pub(crate) fn warning(spec: &AppSpec) -> Option<String> {
     let is_of_config = |name: &str| matches!(spec.origin(name), Origin::App | Origin::Set(_));
     let plain = spec.env.iter().filter(|(name, value)| is_of_config(name) && needs_encryption(name, value));
     let names: Vec<&str> = plain.map(|(name, _)| name.as_str()).collect();
     (!names.is_empty()).then(|| {
-        format!("stored unencrypted: {}; `nodectl config set` now encrypts a password", names.join(", "))
+        format!(
+            "stored as plain variables: {}; `nodectl config set` now makes a password a secret",
+            names.join(", ")
+        )
     })
 }
 

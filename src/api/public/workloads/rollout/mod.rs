@@ -6,6 +6,7 @@ pub(super) mod batch;
 pub(crate) mod deploy;
 pub(crate) mod deploy_source;
 mod exited;
+mod file_values;
 pub(super) mod identical;
 mod image_volumes;
 pub(crate) mod moved_tags;

@@ -7,7 +7,7 @@ use super::deploy_source::{By, DeploySource};
 use super::image_volumes::{Deployed, ImageVolumes};
 use super::moved_tags::{self, TagReport};
 use super::refusals::{capacity, environments, privileges};
-use super::{patch, route_change, rules};
+use super::{file_values, patch, route_change, rules};
 use crate::host::Image;
 use crate::public::edits::keep::{self, Kept, SpecFrom};
 use crate::public::workloads::configuration::passwords::FlagPasswords;
@@ -265,6 +265,8 @@ impl Api {
             .with_labels(&image.labels)
             .map_err(Fault::Invalid)?;
         let mut spec = resolved.spec;
+        let file_variables = file_values::stated(state, &spec, from, current, request);
+        file_values::restore_omitted(app, &mut spec, current)?;
 
         let declared = (&record.digest, &facts.volumes[..]);
         let image_volumes =
@@ -306,6 +308,8 @@ impl Api {
         state.resolve_shared_volumes(app, &mut spec)?;
         let changed = if input.changes_only_settings { current } else { None };
         state.settle_task_volumes(&mut spec, changed.map(|release| &**release));
+
+        Arc::make_mut(&mut spec.metadata).file_variables = file_variables;
 
         input.notes.extend(resolved.notes.into_iter().filter(|note| !kept.contradicts(note)));
         input.image_volumes = volume_notes;
@@ -417,6 +421,7 @@ fn proposed_spec(
         requires_task_volumes: input.declared.metadata.requires_task_volumes,
         restore_point_timeout: request.restore_point_timeout_ms.map(std::time::Duration::from_millis),
         isolates_rehearsal: input.declared.metadata.isolates_rehearsal,
+        file_variables: input.declared.metadata.file_variables.clone(),
         job_processes: input.declared.metadata.job_processes.clone(),
         ..Metadata::default()
     };

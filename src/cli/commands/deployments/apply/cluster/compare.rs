@@ -1,11 +1,11 @@
 //! Compares the cluster file with the cluster, and lists the requests that make them equal. Pure.
 
 use super::description::{
-    App, Backups, Database, EAB_KEY_VARIABLE, Ingress, OMITTED_PASSWORD, Outside, Quota, Receiver, Variables,
+    App, Backups, Database, EAB_KEY_VARIABLE, Ingress, Outside, Quota, Receiver, Variables,
 };
 use super::file::{ClusterFile, Errors};
 use super::observe::Observed;
-use nodectl_model::app::secret::passwords::password_in;
+use nodectl_model::app::secret::private_values::OMITTED;
 use nodectl_model::ingress::options::EAB_KEY;
 use nodectl_model::manifest::ManifestError;
 use nodectl_proto::v1::{self, PlanDifference, assumed_change::Kind, config_key::Owner};
@@ -246,24 +246,33 @@ impl Comparison<'_> {
 
     fn config_set(&mut self, name: &str, wanted: &Variables) {
         let old = self.observed.actual.config.get(name);
-        let mut wanted = wanted.clone();
-        for (variable, value) in wanted.iter_mut().filter(|(_, value)| value.0 == OMITTED_PASSWORD) {
+        let stated =
+            wanted.iter().filter(|(_, value)| value.0 != OMITTED).map(|(name, _)| name.clone()).collect();
+        let mut wanted = without_hidden(wanted, old);
+        for (variable, value) in wanted.iter_mut().filter(|(_, value)| value.0 == OMITTED) {
             match old.and_then(|old| old.get(variable)) {
                 Some(present) => value.clone_from(present),
                 None => self.errors.add(
                     &["config", name, variable],
-                    format!("the secret is missing: set it with `nodectl config set --set {name} {variable}=VALUE`"),
+                    format!(
+                        "the value is missing: set it with `nodectl config set --set {name} {variable}=VALUE`"
+                    ),
                 ),
             }
         }
 
-        // A secret that the file lacks was kept out of it on purpose, and may exist nowhere else.
-        for variable in self.observed.set_secrets.get(name).into_iter().flatten() {
+        // A value that no file gave was kept out of it on purpose, and may exist nowhere else.
+        for variable in self.observed.private_in_sets.get(name).into_iter().flatten() {
             if let Some(present) = old.and_then(|old| old.get(variable)) {
                 wanted.entry(variable.clone()).or_insert_with(|| present.clone());
             }
         }
-        self.add(&["config", name], old, &wanted, config_request(Owner::Set(name.to_owned()), old, &wanted));
+        self.add(
+            &["config", name],
+            old,
+            &wanted,
+            config_request(Owner::Set(name.to_owned()), old, &wanted, stated),
+        );
     }
 
     fn database(&mut self, name: &str, wanted: &Database) {
@@ -355,9 +364,9 @@ impl Comparison<'_> {
     /// Variables and counts that the file does not name stay, as they do in a deploy.
     fn app(&mut self, name: &str, wanted: &App) {
         let mut old = self.observed.actual.app.get(name).cloned().unwrap_or_default();
-        let is_password =
-            |name: &str| old.config.get(name).is_some_and(|it| password_in(name, &it.0).is_some());
-        for variable in wanted.secrets.iter().filter(|it| !old.secrets.contains(it) && !is_password(it)) {
+        for variable in
+            wanted.secrets.iter().filter(|it| !old.secrets.contains(it) && !old.config.contains_key(*it))
+        {
             let problem = format!(
                 "the secret {variable} is missing: set it with `nodectl secret set {variable} -a {name}`"
             );
@@ -371,8 +380,10 @@ impl Comparison<'_> {
         }
 
         old.config.retain(|variable, _| wanted.config.contains_key(variable));
-        let request = config_request(Owner::App(name.to_owned()), Some(&old.config), &wanted.config);
-        self.add(&["app", name, "config"], Some(&old.config), &wanted.config, request);
+        let config = without_hidden(&wanted.config, Some(&old.config));
+        let stated = config.keys().cloned().collect();
+        let request = config_request(Owner::App(name.to_owned()), Some(&old.config), &config, stated);
+        self.add(&["app", name, "config"], Some(&old.config), &config, request);
 
         old.scale.retain(|process, _| wanted.scale.contains_key(process));
         let message =
@@ -411,10 +422,32 @@ fn assumed(kind: Kind) -> Request {
     Request::Assumed(Box::new(kind))
 }
 
-fn config_request(owner: Owner, old: Option<&Variables>, new: &Variables) -> Request {
+/// `wanted`, without the values whose present ones the caller may not read, and so cannot compare.
+fn without_hidden(wanted: &Variables, present: Option<&Variables>) -> Variables {
+    let mut wanted = wanted.clone();
+    for (name, hidden) in present.into_iter().flatten().filter(|(_, value)| value.0 == OMITTED) {
+        if let Some(value) = wanted.get_mut(name) {
+            value.clone_from(hidden);
+        }
+    }
+    wanted
+}
+
+fn config_request(
+    owner: Owner,
+    old: Option<&Variables>,
+    new: &Variables,
+    file_variables: Vec<String>,
+) -> Request {
     let key = Some(v1::ConfigKey { tenant: String::new(), owner: Some(owner) });
     let (set, unset) = variable_changes(old, new);
-    assumed(Kind::ChangeConfig(v1::ChangeConfigRequest { key, set, unset, ..Default::default() }))
+    assumed(Kind::ChangeConfig(v1::ChangeConfigRequest {
+        key,
+        set,
+        unset,
+        file_variables,
+        ..Default::default()
+    }))
 }
 
 /// The variables to set, and those to unset.

@@ -12,8 +12,6 @@ pub const EAB_KEY_VARIABLE: &str = "acme_eab_key_env";
 
 pub type Variables = BTreeMap<String, Text>;
 
-/// Stands for a password in a config set, whose value `apply` then leaves as it is.
-pub const OMITTED_PASSWORD: &str = "(secret value)";
 /// The options of `ingress set`, with underscores.
 pub type Ingress = BTreeMap<String, Joined>;
 
@@ -178,6 +176,9 @@ pub struct App {
     pub secrets: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub config: Variables,
+    /// In a running cluster: the variables of `config` whose values no cluster file has stated.
+    #[serde(skip)]
+    pub private: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub scale: BTreeMap<String, u32>,
 }

@@ -1,10 +1,10 @@
 //! `nodectl cluster export`: writes a directory for `nodectl apply` from a running cluster.
 
-use super::description::{Description, EAB_KEY_VARIABLE, OMITTED_PASSWORD, is_default};
+use super::description::{Description, EAB_KEY_VARIABLE, is_default};
 use super::file::FILE_NAME;
 use super::observe::Observed;
 use super::uncompared::LEFT_OUT;
-use super::values::Joined;
+use super::values::{Joined, Text};
 use crate::client::{Client, request};
 use crate::commands::projects::manage::project_of;
 use crate::commands::projects::secrets;
@@ -13,7 +13,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, plain};
 use crate::target::MANIFEST;
 use anyhow::Context;
-use nodectl_model::app::secret::passwords::password_in;
+use nodectl_model::app::secret::private_values::OMITTED;
 use nodectl_model::manifest::TEXT_BYTES_MAX;
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +29,9 @@ pub struct ExportArguments {
     /// A new or empty directory
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
+    /// Also write the values that came from commands, forms and env files; keep such an export out of git
+    #[arg(long)]
+    with_values: bool,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -39,11 +42,21 @@ pub async fn run(args: ExportArguments, client: Client) -> anyhow::Result<()> {
     let client = client.connected().await?;
     let observed = Observed::read(&client).await?;
 
-    let description = toml::to_string(&describe(&observed))?;
+    if observed.has_hidden_values() {
+        let failure = Failure::new("a viewer cannot read config values, so this needs the role deployer");
+        return Err(failure.kind(tonic::Code::PermissionDenied).into());
+    }
+
+    let description = toml::to_string(&describe(&observed, args.with_values))?;
     let mut files = BTreeMap::from([(FILE_NAME.to_owned(), description)]);
     let mut warnings = Vec::new();
     for (app, _) in observed.apps.iter().filter(|(_, status)| status.release.is_some()) {
-        let message = v1::AppRequest { app: app.clone(), names_image: true, ..Default::default() };
+        let message = v1::AppRequest {
+            app: app.clone(),
+            names_image: true,
+            omits_values: !args.with_values,
+            ..Default::default()
+        };
         let reply = client.edits().await?.export(request(message)).await.map_err(from_status);
         let reply = reply.with_context(|| format!("could not export {app}"))?.into_inner();
         warnings.extend(
@@ -56,7 +69,14 @@ pub async fn run(args: ExportArguments, client: Client) -> anyhow::Result<()> {
         warnings.push(format!("{name} is larger than the {TEXT_BYTES_MAX} bytes that apply reads"));
     }
 
-    let left_out = left_out(&observed, &secrets::list(&client).await?);
+    let mut left_out = left_out(&observed, &secrets::list(&client).await?);
+    let has_private = observed.actual.app.values().any(|app| !app.private.is_empty());
+    if !args.with_values && (has_private || files.values().any(|text| text.contains(OMITTED))) {
+        left_out.insert(
+            0,
+            "the values from commands, forms and env files, which --with-values writes".to_owned(),
+        );
+    }
     write(&args.dir, &files).with_context(|| format!("could not write to {}", args.dir.display()))?;
 
     confirm::warn(&warnings);
@@ -69,7 +89,11 @@ pub async fn run(args: ExportArguments, client: Client) -> anyhow::Result<()> {
     }
     out.line("left out:")?;
     left_out.iter().try_for_each(|item| out.prose(format!("  {}", plain(item)), 4))?;
-    out.note("the manifests have headers and password hashes: read them before you commit them");
+    out.note(if args.with_values {
+        "the files may have credentials: keep them out of git"
+    } else {
+        "the manifests have headers and password hashes: read them before you commit them"
+    });
     Ok(())
 }
 
@@ -100,9 +124,11 @@ fn write(dir: &Path, files: &BTreeMap<String, String>) -> std::io::Result<()> {
 }
 
 /// The cluster file, without tables that say nothing.
-fn describe(observed: &Observed) -> Description {
+fn describe(observed: &Observed, with_values: bool) -> Description {
     let mut description = observed.actual.clone();
-    omit_passwords(&mut description);
+    if !with_values {
+        omit_private_values(&mut description, observed);
+    }
     let is_whole = observed.is_whole_cluster();
     description.app.retain(|name, app| !is_default(app) && observed.apps[name].release.is_some());
     description.tenant.retain(|name, quota| is_whole && (name != "default" || !is_default(quota)));
@@ -116,17 +142,15 @@ fn describe(observed: &Observed) -> Description {
     description
 }
 
-/// Also omits those that an earlier version stored unencrypted.
-fn omit_passwords(description: &mut Description) {
+fn omit_private_values(description: &mut Description, observed: &Observed) {
     for app in description.app.values_mut() {
-        let passwords = app.config.iter().filter(|(name, value)| password_in(name, &value.0).is_some());
-        app.secrets.extend(passwords.map(|(name, _)| name.clone()));
+        app.secrets.append(&mut app.private);
         app.secrets.sort();
         app.config.retain(|name, _| !app.secrets.contains(name));
     }
-    for (name, value) in description.config.values_mut().flatten() {
-        if password_in(name, &value.0).is_some() {
-            OMITTED_PASSWORD.clone_into(&mut value.0);
+    for (set, variables) in &mut description.config {
+        for name in observed.private_in_sets.get(set).into_iter().flatten() {
+            variables.insert(name.clone(), Text(OMITTED.to_owned()));
         }
     }
 }

@@ -67,10 +67,10 @@ pub fn list(inputs: &Inputs<'_>) -> Vec<Leftover> {
     }
 
     for (name, variables) in &wanted.config {
-        let secrets = observed.set_secrets.get(name).into_iter().flatten();
-        for variable in secrets.filter(|variable| !variables.contains_key(*variable)) {
+        let private = observed.private_in_sets.get(name).into_iter().flatten();
+        for variable in private.filter(|variable| !variables.contains_key(*variable)) {
             list.add(
-                format!("config set {name} has the secret {variable}"),
+                format!("config set {name} has the variable {variable}, which no cluster file gave it"),
                 format!("config unset {variable} --set {name}"),
             );
         }

@@ -4,9 +4,10 @@ use super::description::{App, Backups, Database, Description, Outside, Quota, Re
 use super::values::{Cpu, Joined, Period, Size, Text};
 use crate::client::{Client, request};
 use crate::commands::projects::manage::{app_of, list_apps};
-use crate::failure::{Failure, from_status};
+use crate::failure::from_status;
 use futures_util::future::try_join_all;
 use nodectl_model::app::config::Origin;
+use nodectl_model::app::secret::private_values::OMITTED;
 use nodectl_model::database::Engine;
 use nodectl_proto::v1::{self, config_key::Owner};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +24,8 @@ pub struct Observed {
     pub actual: Description,
     /// Without databases, previews and apps that are being removed.
     pub apps: BTreeMap<String, v1::AppStatus>,
-    /// The variables with secret values, by config set.
-    pub set_secrets: BTreeMap<String, Vec<String>>,
+    /// The variables whose values no cluster file has stated, by config set.
+    pub private_in_sets: BTreeMap<String, Vec<String>>,
     /// Such as `ready`, by database.
     pub database_states: BTreeMap<String, String>,
     /// The apps whose manifests name it, by database.
@@ -66,6 +67,12 @@ impl Observed {
             }
         }
         Ok(observed)
+    }
+
+    /// Whether the caller is a viewer of a config, whose values are then [`OMITTED`].
+    pub fn has_hidden_values(&self) -> bool {
+        let of_apps = self.actual.app.values().map(|app| &app.config);
+        self.actual.config.values().chain(of_apps).flatten().any(|(_, value)| value.0 == OMITTED)
     }
 
     /// Whether the settings of the whole cluster belong to this directory, and not only those of one tenant.
@@ -198,8 +205,8 @@ impl Observed {
         let reply = client.config().await?.list_sets(request(v1::ListConfigSetsRequest::default())).await;
         for set in self.permitted("config", reply)?.sets {
             let values = read_config(Owner::Set(set.name.clone()), client).await?;
-            let secrets = values.iter().filter(|it| it.is_secret || it.password.is_some());
-            self.set_secrets.insert(set.name.clone(), secrets.map(|it| it.variable.clone()).collect());
+            let private = values.iter().filter(|it| !it.is_from_file);
+            self.private_in_sets.insert(set.name.clone(), private.map(|it| it.variable.clone()).collect());
             self.actual
                 .config
                 .insert(set.name, values.into_iter().map(|it| (it.variable, Text(it.value))).collect());
@@ -277,6 +284,9 @@ async fn read_app(name: &str, client: &Client) -> anyhow::Result<App> {
         if value.origin == origin && value.is_secret {
             app.secrets.push(value.variable);
         } else if value.origin == origin {
+            if !value.is_from_file {
+                app.private.push(value.variable.clone());
+            }
             app.config.insert(value.variable, Text(value.value));
         }
     }
@@ -290,14 +300,10 @@ async fn read_config(owner: Owner, client: &Client) -> anyhow::Result<Vec<v1::Co
         reply => reply.map_err(from_status)?.into_inner().values,
     };
 
-    if values.iter().any(|value| value.is_hidden) {
-        let failure = Failure::new("a viewer cannot read config values, so this needs the role deployer");
-        return Err(failure.kind(Code::PermissionDenied).into());
-    }
-
     // The file may give a password as a plain variable, so it is compared as one.
     let reveal = |value: v1::ConfigValue| match value.password.clone() {
         Some(password) => v1::ConfigValue { value: password, is_secret: false, ..value },
+        None if value.is_hidden => v1::ConfigValue { value: OMITTED.to_owned(), is_secret: false, ..value },
         None => value,
     };
     Ok(values.into_iter().map(reveal).collect())
