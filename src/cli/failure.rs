@@ -113,6 +113,11 @@ pub fn is_broken_pipe(error: &anyhow::Error) -> bool {
         .any(|cause| cause.kind() == io::ErrorKind::BrokenPipe)
 }
 
+/// Whether the caller's role does not allow the request. A plan then goes on without its result.
+pub fn is_denied(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Failure>().is_some_and(|failure| failure.kind == Code::PermissionDenied)
+}
+
 /// Converts a gRPC status to a [`Failure`]. Server messages are written for users, and are shown unchanged if
 /// the status code shows that they concern the request.
 pub fn from_status(status: Status) -> anyhow::Error {

@@ -29,6 +29,7 @@ pub mod code {
     pub const STRANDED_VOLUME: &str = "stranded-volume";
     pub const UNCHECKED_TAG: &str = "unchecked-tag";
     pub const UNDONE_EDIT: &str = "undone-edit";
+    pub const VIEWER_PLAN: &str = "viewer-plan";
 }
 
 /// Marks a warning in a list of notes.

@@ -174,6 +174,15 @@ pub(crate) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
     Captured::current().scope(future)
 }
 
+/// Runs `future` as if the rule of the current call required `role` for its apps.
+pub(crate) fn requiring<F: Future>(role: Role, future: F) -> impl Future<Output = F::Output> {
+    let stricter = context().map(|Context { call, store }| {
+        let rule = Rule { requires: Requirement::App(role), ..call.rule };
+        Context { call: Arc::new(Call { rule, ..Call::clone(&call) }), store }
+    });
+    CONTEXT.scope(stricter, future)
+}
+
 /// The current call, kept for futures that are created later.
 pub(crate) struct Captured(Option<Context>);
 

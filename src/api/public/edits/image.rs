@@ -2,6 +2,7 @@
 
 use crate::public::images::ImageScope;
 use crate::public::registry::PullPolicy;
+use crate::public::workloads::rollout::viewer_plan;
 use crate::public::workloads::target;
 use crate::{Api, Fault, Progress};
 use nodectl_model::ClusterState;
@@ -27,6 +28,7 @@ impl Api {
     /// Finds or pulls an image, after a linearizable read.
     pub(crate) async fn image_to_deploy(&self, tenant: &TenantName, reference: &str) -> Result<Image, Fault> {
         match self.release_with_image(tenant, reference).await? {
+            Some(release) if viewer_plan::is_active() => self.image_of_release(&release).await,
             Some(release) => {
                 let _pins = Box::pin(self.restore_images(&release)).await?;
                 self.image_of_release(&release).await

@@ -3,6 +3,7 @@
 
 use super::blocking;
 use crate::public::images::{ImageScope, PROGRESS_EVERY, loaded_image, variants};
+use crate::public::workloads::rollout::viewer_plan;
 use crate::stream::Reply;
 use crate::{Api, Fault, Loaded, Progress, auth};
 use nodectl_base::background;
@@ -65,6 +66,11 @@ impl Api {
         policy: PullPolicy,
         progress: &Progress,
     ) -> Result<(String, Arc<ImageRecord>), Fault> {
+        if viewer_plan::is_active() {
+            self.view(false).await?;
+            return self.find_current(scope, reference);
+        }
+
         self.pull_by_policy(scope, reference, policy, progress).await?;
         let (name, record) = self.find_current(scope, reference)?;
         match self.restore_named_image(scope, &name, &record).await {

@@ -44,3 +44,40 @@ async fn value_of_a_cluster_file_is_private_once_a_command_changes_it() {
         reply["values"].as_array().unwrap().iter().map(|it| it["isFromFile"] == true).collect();
     assert_eq!(from_file, [true, false, false]);
 }
+
+#[tokio::test]
+async fn plan_of_a_viewer_is_the_same_for_a_right_and_a_wrong_guess() {
+    let world = two_tenants().await;
+    let deployer = world.user(grant("billing", Role::Deployer, None)).await;
+    let viewer = world.user(grant("billing", Role::Viewer, None)).await;
+    deployer.ok("Config/Change", json!({"key": {"app": "shop"}, "set": {"DB_PW": "from-command"}})).await;
+    deployer.ok("Apps/Deploy", deploying(MANIFEST)).await;
+
+    let plan = async |user: &User, manifest: &str| {
+        let mut request = deploying(manifest);
+        request["values"] = json!(true);
+        request["force"] = json!(true);
+        user.ok("Apps/Plan", request).await
+    };
+    let wrong = MANIFEST.replace("from-git", "guess");
+    let shown = plan(&viewer, MANIFEST).await;
+    assert_eq!(plan(&viewer, &wrong).await, shown);
+    assert!(shown.contains("viewer-plan") && !shown.contains("env."), "{shown}");
+
+    let added = plan(&viewer, &MANIFEST.replace("MODE", "SPEED")).await;
+    assert!(added.contains("env.SPEED") && !added.contains("from-"), "{added}");
+    let compared = plan(&deployer, &wrong).await;
+    assert!(compared.contains("env.MODE") && !compared.contains("viewer-plan"), "{compared}");
+}
+
+#[tokio::test]
+async fn plan_of_a_viewer_pulls_no_image() {
+    let world = two_tenants().await;
+    let viewer = world.user(grant("billing", Role::Viewer, Some("shop"))).await;
+    let images = world.store.state().images;
+
+    let request = |app: &str| json!({"manifest": {"text": format!("app = '{app}'\nimage = 'absent:1'")}});
+    assert!(viewer.ok("Apps/Plan", request("shop")).await.contains("(not built)"));
+    assert_eq!(world.store.state().images, images);
+    viewer.is_denied("Apps/Plan", request("blog"), "needs the role deployer").await;
+}

@@ -12,7 +12,7 @@ use crate::client::upload::{TransferBar, spawn_source_upload};
 use crate::commands::images::build;
 use crate::commands::images::image::watch_load;
 use crate::commands::images::image_transfer::pull_for_deploy;
-use crate::failure::{Failure, from_status};
+use crate::failure::{Failure, from_status, is_denied};
 use crate::output::{Out, warning_in};
 use nodectl_driver::Answers;
 use nodectl_model::manifest::parse;
@@ -138,7 +138,10 @@ async fn prepare(
     if let Source::Manifest { text, dir, .. } = &source {
         // Before the build, which may take minutes: a missing source is found at once.
         let sources = super::files::Sources { dir, is_confined: options.is_commit() };
-        message.stored_files = Box::pin(super::files::upload(text, sources, client, out, notes)).await?;
+        message.stored_files = match Box::pin(super::files::upload(text, sources, client, out, notes)).await {
+            Err(error) if options.is_plan && is_denied(&error) => String::new(),
+            digest => digest?,
+        };
     }
 
     let (app, built) = match method {
@@ -155,7 +158,12 @@ async fn prepare(
                 }
                 _ => Vec::new(),
             };
-            let image = build_site(client, out, &dir, options.site_files(), downloads, &app, notes).await?;
+            let image = match build_site(client, out, &dir, options.site_files(), downloads, &app, notes)
+                .await
+            {
+                Err(error) if options.is_plan && is_denied(&error) => nodectl_proto::UNBUILT_IMAGE.to_owned(),
+                digest => digest?,
+            };
             (app, Some(image))
         }
         Method::Build { app, project, is_site } => {

@@ -87,7 +87,7 @@ pub async fn run(
     report::show(out, &project)?;
     check_owners(&project, apps)?;
     data::keep_missing(&mut project, &deployed, apps)?;
-    let mut secrets = secrets::compare(&project, client).await?;
+    let mut secrets = secrets::compare(&project, input.what.build.is_plan, client).await?;
 
     for (path, text) in project.apps.iter().flat_map(|app| &app.placeholders) {
         std::fs::write(path, text)?;

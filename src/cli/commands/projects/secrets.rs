@@ -1,7 +1,7 @@
 //! Compares a project's secrets in the cluster with their files.
 
 use crate::client::{Client, request};
-use crate::failure::from_status;
+use crate::failure::{from_status, is_denied};
 use nodectl_project::compose::{App, Project, Secret};
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +13,8 @@ pub struct Changes {
     pub changed: BTreeSet<String>,
 }
 
-/// Changes nothing.
-pub async fn compare(project: &Project, client: &Client) -> anyhow::Result<Changes> {
+/// Changes nothing. A viewer's plan finds only the new secrets.
+pub async fn compare(project: &Project, is_plan: bool, client: &Client) -> anyhow::Result<Changes> {
     let (secrets, mut changes) = (by_name(&project.apps), Changes::default());
     if secrets.is_empty() {
         return Ok(changes);
@@ -25,7 +25,11 @@ pub async fn compare(project: &Project, client: &Client) -> anyhow::Result<Chang
         if stored.iter().all(|view| view.name != secret.name) {
             changes.new.insert(secret.name.clone());
         }
-        if set(secret, true, client).await? {
+        let is_changed = match set(secret, true, client).await {
+            Err(error) if is_plan && is_denied(&error) => changes.new.contains(&secret.name),
+            is_changed => is_changed?,
+        };
+        if is_changed {
             changes.changed.insert(secret.name.clone());
         }
     }

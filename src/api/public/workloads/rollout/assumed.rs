@@ -1,7 +1,7 @@
 //! Tries requests on a private copy of the state, so that a plan can cover apps together with the databases, config
 //! and quotas that they need. Nothing is proposed.
 
-use super::plan;
+use super::{plan, viewer_plan};
 use crate::public::databases::{self, NewDatabase};
 use crate::public::tenants::parse_name;
 use crate::public::workloads::configuration::passwords::ConfigUpdate;
@@ -64,6 +64,9 @@ impl Api {
         mut request: v1::ChangeConfigRequest,
     ) -> Result<(), Fault> {
         let key = config::key_of(request.key)?;
+        if viewer_plan::is_active() {
+            viewer_plan::hide_values(&mut request.set);
+        }
         let users = key.app().map_or_else(|| config::touched(state, &key), |app| vec![app]);
         database_variables::protect(state, &users, &mut request.set, request.is_import)?;
 
@@ -78,6 +81,7 @@ impl Api {
     }
 
     async fn assume(&self, state: &mut ClusterState, kind: Kind) -> Result<v1::AssumedResult, Fault> {
+        let planner = if viewer_plan::is_active() { Role::Viewer } else { Role::Deployer };
         let action = match kind {
             Kind::CreateTenant(request) => {
                 check_administrator()?;
@@ -102,19 +106,19 @@ impl Api {
                 return self.assume_config(state, request).map(|()| v1::AssumedResult::default());
             }
             Kind::CreateDatabase(request) => {
-                whole_tenant(&request.tenant, Role::Deployer)?;
+                whole_tenant(&request.tenant, planner)?;
                 let new = NewDatabase::of_request(request)?;
                 let action = Box::pin(self.plan_creation(state, &new)).await?;
                 return self.assume_rollout(state, &new.key, action).await;
             }
             Kind::UpdateDatabase(request) => {
-                whole_tenant(&request.tenant, Role::Deployer)?;
+                whole_tenant(&request.tenant, planner)?;
                 let update = self.plan_update(state, request).await?;
                 let Some(action) = update.action else { return Ok(v1::AssumedResult::default()) };
                 return self.assume_rollout(state, &update.key, action).await;
             }
             Kind::AttachDatabase(request) => {
-                let tenant = whole_tenant(&request.tenant, Role::Deployer)?;
+                let tenant = whole_tenant(&request.tenant, planner)?;
                 let database = databases::find(state, &tenant, &request.name)?;
                 let app = target::app_name(&request.app)?;
                 Change::Attach { app, variable: request.variable }.of(&database.key, Vec::new())

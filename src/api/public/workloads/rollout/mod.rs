@@ -22,5 +22,6 @@ pub(crate) mod route_change;
 pub(crate) mod rules;
 pub(super) mod site_rollback;
 mod unbuilt;
+pub(crate) mod viewer_plan;
 mod visits;
 pub(super) mod waits;

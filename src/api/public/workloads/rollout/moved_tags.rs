@@ -128,7 +128,11 @@ pub(super) fn release_named<'a>(
 /// `None` if the request asks nobody. Preparing the deploy reports one that is invalid or denied.
 fn tag_use(request: &v1::DeployRequest, is_batch: bool) -> Option<TagUse> {
     let policy = request.tag_policy();
-    if policy == TagPolicy::Stored || request.keeps_digest || request.patch.is_some() {
+    if policy == TagPolicy::Stored
+        || request.keeps_digest
+        || request.patch.is_some()
+        || super::viewer_plan::is_active()
+    {
         return None;
     }
 

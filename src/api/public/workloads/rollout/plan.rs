@@ -3,6 +3,7 @@
 use super::prepare::Prepared;
 use super::route_change;
 use super::rules::{self, Occasion};
+use super::viewer_plan;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::{Difference, Line, differences};
@@ -12,6 +13,7 @@ use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::command::{Action, Command};
 use nodectl_model::finding::{Finding, Level, code};
 use nodectl_model::ids::{AppKey, Digest};
+use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
 use nodectl_scheduler::simulate::{self, Foreseen};
 
@@ -122,7 +124,12 @@ fn preemption_notes(before: &ClusterState, after: &ClusterState, key: &AppKey) -
 }
 
 impl Api {
-    pub(crate) async fn plan_deploy(&self, mut request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
+    pub(crate) async fn plan_deploy(&self, request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
+        let role = if viewer_plan::is_needed_for(&request) { Role::Viewer } else { Role::Deployer };
+        auth::requiring(role, Box::pin(self.plan_request(request))).await
+    }
+
+    async fn plan_request(&self, mut request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
         let reports_refusals = request.reports_refusals;
         let plan = if request.batch.is_empty() && request.assumed.is_empty() {
             let tag = self.follow_tag(&mut request).await?;
@@ -153,6 +160,9 @@ impl Api {
         let is_refused = findings.iter().any(Finding::is_refusal);
         if prepared.image.as_str() == nodectl_proto::UNBUILT_IMAGE {
             findings.push(rules::not_built_note(&prepared));
+        }
+        if viewer_plan::is_active() {
+            findings.push(viewer_plan::note(&prepared.app));
         }
 
         let Prepared { app: key, action, spec, hash, image, state, input, .. } = prepared;

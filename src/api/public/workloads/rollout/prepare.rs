@@ -7,7 +7,7 @@ use super::deploy_source::{By, DeploySource};
 use super::image_volumes::{Deployed, ImageVolumes};
 use super::moved_tags::{self, TagReport};
 use super::refusals::{capacity, environments, privileges};
-use super::{file_values, patch, route_change, rules};
+use super::{file_values, patch, route_change, rules, viewer_plan};
 use crate::host::Image;
 use crate::public::edits::keep::{self, Kept, SpecFrom};
 use crate::public::workloads::configuration::passwords::FlagPasswords;
@@ -27,6 +27,7 @@ use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
 use nodectl_model::manifest::edit::merge;
 use nodectl_model::manifest::{Manifest, ManifestError, Overrides};
 use nodectl_model::operation::Aspect;
+use nodectl_model::tenant::rights::Role;
 use nodectl_model::{ClusterState, Configured, Missing};
 use nodectl_proto::{UNBUILT_IMAGE, v1};
 use std::fmt::Display;
@@ -117,7 +118,12 @@ impl Api {
         let named_image = if deploy_source.image == UNBUILT_IMAGE {
             Some(super::unbuilt::record(&self.view(false).await?.state, &key))
         } else if request.patch.as_ref().is_none_or(|patch| patch.takes_image) {
-            Some(self.image_to_deploy(&tenant, &deploy_source.image).await?)
+            match self.image_to_deploy(&tenant, &deploy_source.image).await {
+                Err(Fault::NotFound(_)) if viewer_plan::is_active() => {
+                    Some(super::unbuilt::record(&self.store.view().state, &key))
+                }
+                found => Some(found?),
+            }
         } else {
             self.view(false).await?;
             None
@@ -196,8 +202,12 @@ impl Api {
         check_not_leaving(&state, &app)?;
 
         let environment = environments::select(&state, &app, &mut source, &request)?;
+        let is_for_viewer = viewer_plan::is_active();
+        if is_for_viewer {
+            viewer_plan::hide_values(&mut request.env);
+        }
         let passwords = self.take_flag_passwords(&state, &app, &digest, &mut request.env)?;
-        let state = passwords.transaction.state().clone();
+        let mut state = passwords.transaction.state().clone();
         let is_patch_of_settings = request.patch.as_ref().is_some_and(|patch| !patch.takes_image);
         let mut input = Box::new(Input {
             notes: std::mem::take(&mut source.notes),
@@ -221,7 +231,11 @@ impl Api {
         });
 
         Box::pin(self.declare(&state, &app, &mut input, &request, &passwords)).await?;
-        let Configured { spec, reads, .. } = configure(&state, &app, &mut input, &request);
+        if is_for_viewer {
+            state = viewer_plan::hide_releases(&state, &app)?;
+            input.declared = viewer_plan::hide(&input.declared)?;
+        }
+        let Configured { spec, reads, .. } = configure(&state, &app, &mut input, &request)?;
         let hash = super::identical::release_hash(&state, &app, &digest, &spec);
 
         // Only an edit leaves a traffic split, or a deployment that it may supersede, as it is.
@@ -275,6 +289,11 @@ impl Api {
         let mut kept = keep::in_deploy(self, state, app, &mut spec, described, from, request.discard_edits)?;
         let remembered = source.to_record(request);
         apply_flags(app, &mut spec, &mut kept, request, passwords, !remembered.url.is_empty())?;
+        if viewer_plan::is_active() {
+            // Whether such an edit lasts depends on its value.
+            kept.edits.retain(|edit| !edit.is_private());
+            kept.undone.retain(|edit| !edit.is_private());
+        }
         kept.settle(app, &spec, from);
         if from == SpecFrom::Release {
             kept.add_image(self, state, app, (image_name, &record.digest));
@@ -295,8 +314,14 @@ impl Api {
         spec.provenance.clone_from(&record.provenance);
         spec.deploy.auto_revert |= request.always_revert;
         use_stored_files(&mut spec, &request.stored_files)?;
+        if viewer_plan::is_active() && spec.stored_files.is_none() {
+            let present = current.and_then(|release| release.spec.stored_files.as_ref());
+            use_stored_files(&mut spec, present.map_or(UNBUILT_IMAGE, Digest::as_str))?;
+        }
         match preview {
             Some(preview) => input.omitted = preview.apply(&mut spec),
+            // Somebody else will deploy it, and this caller may see everything that it can name.
+            None if viewer_plan::is_active() && crate::auth::has_role(&app.tenant, None, Role::Viewer) => {}
             None => privileges::check(state, app, &spec)?,
         }
         privileges::check_upstream_jobs(state, app, &spec)?;
@@ -353,7 +378,7 @@ fn configure(
     app: &AppKey,
     input: &mut Input,
     request: &v1::DeployRequest,
-) -> Configured {
+) -> Result<Configured, Fault> {
     let mut configured = state.configure(app, &input.declared).unwrap_or_else(|first| {
         input.missing = state.all_missing(app, &input.declared);
         if !input.missing.contains(&first) {
@@ -364,6 +389,9 @@ fn configure(
     });
     input.notes.extend(configured.overrides.iter().map(ToString::to_string));
     input.notes.append(&mut configured.warnings);
+    if viewer_plan::is_active() {
+        configured.spec = viewer_plan::hide(&configured.spec)?;
+    }
 
     let digest = &input.record.digest;
     if let Some((given, base)) = request.patch.as_ref().zip(base_of(state, app)) {
@@ -376,7 +404,7 @@ fn configure(
     {
         configured.spec = spec;
     }
-    configured
+    Ok(configured)
 }
 
 /// The spec of the command: `spec` with the fields that are no part of its hash.

@@ -25,6 +25,7 @@ use crate::failure::Failure;
 use crate::output::{Out, plain};
 use anyhow::Context;
 use nodectl_driver::{Action, Answers, removed_parts};
+use nodectl_model::finding::code;
 use nodectl_model::manifest::ManifestError;
 use nodectl_proto::v1::PlanReply;
 use std::collections::BTreeSet;
@@ -89,6 +90,12 @@ impl Plan {
             Box::pin(plan.add_cluster(&manifests, earlier, args, client, out)).await?;
         } else {
             plan.steps = Box::pin(step::plan_all(&manifests, &earlier, args, client, out)).await?;
+        }
+        let services = plan.projects.iter().flat_map(|project| &project.planned.all);
+        let mut findings =
+            services.chain(plan.steps.iter().map(|step| &step.plan)).flat_map(|it| &it.findings);
+        if findings.any(|finding| finding.code == code::VIEWER_PLAN) {
+            check_viewer(args)?;
         }
         if !plan.is_selection {
             let unknown = misplaced.iter().filter(|manifest| !plan.known_apps.contains(&manifest.app));
@@ -178,6 +185,10 @@ impl Plan {
         let sources = references::load_projects(&self.file, client).await.map_err(Failure::of_manifest)?;
 
         let observed = Observed::read_for(&self.file.wanted, args.reset_scale, client).await?;
+        if observed.has_hidden_values() {
+            check_viewer(args)?;
+            out.note("the values of configs are not compared, because a viewer may not read them");
+        }
         if args.is_preview() {
             self.skip_unreadable(&observed, out);
         }
@@ -286,6 +297,15 @@ impl Plan {
         }
         confirm::require(&format!("this removes {}; apply anyway?", removed.join(", ")))
     }
+}
+
+/// A viewer's plan does not compare everything, so it can neither be applied nor tell that the cluster matches.
+fn check_viewer(args: &ApplyArguments) -> Result<(), Failure> {
+    if args.dry_run && !args.check {
+        return Ok(());
+    }
+    let failure = Failure::new("a viewer cannot compare values and images, so this needs the role deployer");
+    Err(failure.kind(tonic::Code::PermissionDenied).hint("a viewer may use --dry-run"))
 }
 
 /// Reports all missing secrets together, before any image is built.

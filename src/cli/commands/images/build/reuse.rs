@@ -6,7 +6,7 @@
 use super::{BuildOptions, Project, default_name, submit};
 use crate::client::{Client, request};
 use crate::commands::apps::task::{self, LimitArguments};
-use crate::failure::from_status;
+use crate::failure::{from_status, is_denied};
 use crate::output::{Tone, say};
 use nodectl_project::source::{ContentHashes, Context};
 use nodectl_proto::UNBUILT_IMAGE;
@@ -87,8 +87,10 @@ pub(crate) async fn for_deploy(
         build: Some(v1::BuildSpec { secrets: Default::default(), ..spec.clone() }),
         former_name: former_name.clone(),
     };
-    let found =
-        task::connect(client).await?.find_build(request(message)).await.map_err(from_status)?.into_inner();
+    let found = match task::connect(client).await?.find_build(request(message)).await.map_err(from_status) {
+        Err(error) if options.is_plan && is_denied(&error) => return Ok(UNBUILT_IMAGE.to_owned()),
+        reply => reply?.into_inner(),
+    };
     if !found.image.is_empty() && options.reuse_unchanged && !options.pull {
         return Ok(found.image);
     }

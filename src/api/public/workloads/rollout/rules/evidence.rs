@@ -6,6 +6,7 @@ use crate::public::workloads::rollout::refusals::capacity;
 use crate::public::workloads::rollout::refusals::site_files::ServedFiles;
 use crate::public::workloads::rollout::reports::{kills, socket_io};
 use crate::public::workloads::rollout::route_change::RejectedHost;
+use crate::public::workloads::rollout::viewer_plan;
 use crate::{Api, Fault};
 use nodectl_model::app::volume::layer_files::LayerFiles;
 use nodectl_model::app::{App, ProcessSpec};
@@ -71,8 +72,10 @@ async fn gather_for_source(
     if !input.is_edit() {
         evidence.served_files = Box::pin(api.served_site_files(state, key, image, &input.image)).await;
     }
-    let stored_files = Box::pin(api.check_stored_files(state, key, &input.declared)).await;
-    evidence.stored_files_problem = rejection_of(stored_files)?;
+    if !viewer_plan::is_active() {
+        let stored_files = Box::pin(api.check_stored_files(state, key, &input.declared)).await;
+        evidence.stored_files_problem = rejection_of(stored_files)?;
+    }
     if input.missing.is_empty() {
         evidence.secret_variable_problem =
             rejection_of(api.check_secret_variables(state, &key.tenant, spec))?;
@@ -82,6 +85,7 @@ async fn gather_for_source(
     evidence.ingress_problems = ingress.problems(key, spec);
     evidence.certificate_limits = ingress.limit_warnings_for(key, spec);
     if candidate.occasion != Occasion::Comparison
+        && !viewer_plan::is_active()
         && let Some(old) = candidate.rerouted()
     {
         evidence.rejected_hosts = Box::pin(api.rejected_hosts(state, old, spec)).await;

@@ -253,8 +253,12 @@ mod tests {
         let documented: BTreeSet<&str> =
             rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
 
-        let codes =
-            RULES.iter().map(|rule| rule.code).chain([code::FORECAST, code::NOT_BUILT, code::ROLLBACK]);
+        let codes = RULES.iter().map(|rule| rule.code).chain([
+            code::FORECAST,
+            code::NOT_BUILT,
+            code::ROLLBACK,
+            code::VIEWER_PLAN,
+        ]);
         assert_eq!(codes.clone().collect::<BTreeSet<_>>(), documented);
         assert_eq!(codes.count(), documented.len(), "two rules have the same code");
     }
