@@ -17,6 +17,7 @@ pub mod cache;
 pub mod code;
 pub mod dockerfile;
 mod elf;
+pub mod env_files;
 pub mod executor;
 mod groups;
 pub mod layer;

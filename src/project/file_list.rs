@@ -65,6 +65,15 @@ impl KnownFiles {
 impl Header {
     /// Also writes the content, from `source`.
     pub fn write(&self, source: &Path, output: &mut dyn Write) -> io::Result<()> {
+        self.write_from(|| File::open(source), output)
+    }
+
+    /// As [`Self::write`]. `open` is called only if there is content to write.
+    pub fn write_from<R: Read>(
+        &self,
+        open: impl FnOnce() -> io::Result<R>,
+        output: &mut dyn Write,
+    ) -> io::Result<()> {
         write_path(&self.path, output)?;
         output.write_all(&self.mode.to_le_bytes())?;
         output.write_all(&self.modified.to_le_bytes())?;
@@ -76,9 +85,7 @@ impl Header {
             Body::Content(size_bytes) => {
                 output.write_all(b"c")?;
                 output.write_all(&size_bytes.to_le_bytes())?;
-                if *size_bytes > 0
-                    && io::copy(&mut File::open(source)?.take(*size_bytes), output)? < *size_bytes
-                {
+                if *size_bytes > 0 && io::copy(&mut open()?.take(*size_bytes), output)? < *size_bytes {
                     return Err(io::Error::other("it changed during the upload"));
                 }
                 Ok(())

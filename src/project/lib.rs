@@ -8,6 +8,7 @@ pub mod dockerfile;
 pub mod domain;
 pub mod dotenv;
 pub mod file_list;
+mod git_config;
 pub mod git_ignore;
 pub mod glob;
 pub mod hash_cache;

@@ -2,6 +2,7 @@
 
 use super::build_access;
 use super::file_list::{self, Body, Header, KnownFiles};
+use super::git_config;
 use super::git_ignore::GitIgnore;
 use super::hash_cache::{HashCache, Stamp};
 use super::ignore::Ignore;
@@ -228,6 +229,28 @@ impl Context {
         Ok(None)
     }
 
+    /// The env files that Git ignores, by their relative paths. `git push` would not send them.
+    pub fn ignored_env_files(&self) -> io::Result<Vec<String>> {
+        let is_env_file =
+            |path: &Path| build_access::is_env_file(&path.file_name().unwrap_or_default().to_string_lossy());
+        let files = self.entries.iter().filter(|(path, metadata)| metadata.is_file() && is_env_file(path));
+        let files: Vec<&PathBuf> = files.map(|(path, _)| path).collect();
+        if files.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let mut git = GitIgnore::for_source(&self.root)?;
+        let mut ignored = Vec::new();
+        // Those in a directory such as `node_modules` are not the user's own.
+        for path in files.into_iter().filter(|path| !path.ancestors().skip(1).any(listing::is_skipped)) {
+            git.enter(path.parent().unwrap_or(Path::new("")))?;
+            if git.excludes(path, false) {
+                ignored.push(path.to_string_lossy().into_owned());
+            }
+        }
+        Ok(ignored)
+    }
+
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -291,7 +314,10 @@ impl Context {
         for (position, (name, metadata)) in self.entries.iter().enumerate() {
             let path = self.root.join(name);
             let computed = self.file_hashes.get().and_then(|hashes| hashes[position]);
-            let body = if metadata.is_symlink() {
+            let replacement = self.replacement(name, metadata)?;
+            let body = if let Some(content) = &replacement {
+                Ok(Body::Content(content.len() as u64))
+            } else if metadata.is_symlink() {
                 fs::read_link(&path).map(Body::Link)
             } else if metadata.is_dir() {
                 Ok(Body::Directory)
@@ -307,7 +333,10 @@ impl Context {
                 modified: metadata.mtime(),
                 body,
             };
-            header.write(&path, output).map_err(at(&path))?;
+            match &replacement {
+                Some(content) => header.write_from(|| Ok(content.as_bytes()), output)?,
+                None => header.write(&path, output).map_err(at(&path))?,
+            }
         }
 
         if let Some(cache) = opened {
@@ -325,7 +354,10 @@ impl Context {
             header.set_metadata(metadata);
             header.set_mode(metadata.mode() & 0o7777);
 
-            if metadata.is_symlink() {
+            if let Some(content) = self.replacement(name, metadata)? {
+                header.set_size(content.len() as u64);
+                archive.append_data(&mut header, name, content.as_bytes())?;
+            } else if metadata.is_symlink() {
                 archive.append_link(&mut header, name, fs::read_link(&path)?)?;
             } else if metadata.is_dir() {
                 archive.append_data(&mut header, name, io::empty())?;
@@ -339,6 +371,14 @@ impl Context {
         }
 
         archive.finish()
+    }
+
+    /// The content to upload in place of an entry's own.
+    fn replacement(&self, name: &Path, metadata: &Metadata) -> io::Result<Option<String>> {
+        if !metadata.is_file() || !git_config::is_config(name) {
+            return Ok(None);
+        }
+        Ok(Some(git_config::without_credentials(&read_text(&self.root.join(name))?)))
     }
 }
 
@@ -443,6 +483,32 @@ mod tests {
 
         fs::write(root.path().join(".dockerignore"), "d").unwrap();
         assert_eq!(scan().unwrap().entries.len(), 1);
+    }
+
+    #[test]
+    fn dockerfile_upload_names_ignored_env_files_and_has_no_git_credential() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("lib/.git")).unwrap();
+        for (name, text) in [
+            (".gitignore", ".env.local"),
+            (".env", "A=1"),
+            (".env.local", "B=1"),
+            ("lib/.git/config", "[remote \"origin\"]\nurl = https://hush@git.test/lib"),
+        ] {
+            fs::write(root.path().join(name), text).unwrap();
+        }
+
+        let context = Context::for_dockerfile(root.path(), &root.path().join("Dockerfile")).unwrap();
+        assert_eq!(context.ignored_env_files().unwrap(), [".env.local"]);
+
+        let mut archive = Vec::new();
+        context.write_tar(&mut archive).unwrap();
+        let mut list = Vec::new();
+        context.write_list(&KnownFiles::default(), &mut list).unwrap();
+        for upload in [archive, list] {
+            let text = String::from_utf8_lossy(&upload);
+            assert!(text.contains("url = https://git.test/lib") && !text.contains("hush"));
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use nodectl_build::cache::Cache;
 use nodectl_build::dockerfile::{self, Options, Workspace};
 use nodectl_build::executor::{Command, Executor, Failure, Result, fail};
 use nodectl_build::mirror::{Index, Mirror};
-use nodectl_build::{buildpack, layer, stack};
+use nodectl_build::{buildpack, env_files, layer, stack};
 use nodectl_images::{Imported, Pin};
 use nodectl_model::ids::{Digest, InstanceId};
 use nodectl_model::manifest::built::{INPUTS_LABEL, REVISION_LABEL};
@@ -44,6 +44,8 @@ pub struct Build {
     pub revision: String,
     /// The value of [`INPUTS_LABEL`]; empty for none.
     pub inputs: String,
+    /// The env files of the context that Git ignores.
+    pub ignored_env_files: Vec<String>,
     /// The identity of its steps in the network policy.
     pub caller: Caller,
     /// The first line of its log.
@@ -153,17 +155,21 @@ impl Job {
         let revision = self.build.revision.as_str();
         let mut image = match &self.build.method {
             Method::Dockerfile { file_name, text } => {
-                dockerfile::build(workspace, file_name, text, &options)?
+                let mut image = dockerfile::build(workspace, file_name, text, &options)?;
+                env_files::label(&mut image, &context, &self.build.ignored_env_files)?;
+                image
             }
             Method::Buildpack(request) => buildpack::build(workspace, request, revision, &options)?,
             Method::Stack { script } => stack::build(workspace, script, &options)?,
         };
 
         // The labels of a base image must not pass for those of this source.
-        for (label, value) in [(REVISION_LABEL, revision), (INPUTS_LABEL, self.build.inputs.as_str())] {
-            if !value.is_empty() || image.config.fields["Labels"][label].is_string() {
-                image.config.insert("Labels", label, value);
-            }
+        if !revision.is_empty() || image.config.fields["Labels"][REVISION_LABEL].is_string() {
+            image.config.insert("Labels", REVISION_LABEL, revision);
+        }
+        // Even an empty one marks the image as built from source, so that only deployers save it.
+        if !matches!(self.build.method, Method::Stack { .. }) {
+            image.config.insert("Labels", INPUTS_LABEL, self.build.inputs.as_str());
         }
         self.log("exporting the image");
         self.runner.images.make_room(headroom_bytes);

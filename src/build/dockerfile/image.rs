@@ -115,6 +115,11 @@ impl Image {
         self.export_sharing(store, &[])
     }
 
+    /// The directories of the layers above the base image.
+    pub(crate) fn added_directories(&self) -> impl Iterator<Item = PathBuf> {
+        self.added.iter().map(|entry| entry.data())
+    }
+
     /// The digests of the layers above the base image, once they are exported.
     pub(crate) fn added_layers(&self) -> Vec<Digest> {
         self.added.iter().filter_map(|entry| Some(exported(entry)?.0)).collect()

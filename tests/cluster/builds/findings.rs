@@ -85,3 +85,30 @@ fn apply_and_compose_deploy_no_app_if_one_lacks_a_consent() {
         assert_eq!(app_names(&project), ["blog", "shop-cache", "shop-web", "store"]);
     });
 }
+
+#[test]
+fn ignored_env_file_needs_consent_once_and_only_in_the_final_image() {
+    on_own_network(|| {
+        let project = Project::new();
+        project.write("nodectl.toml", "app = 'shop'\nprocess.web = { port = 8080, stop.signal = 'KILL' }");
+        project.write(".env", "MODE=fast");
+        project.write(".gitignore", ".env");
+        project.shell("git init -q; git remote add origin https://ci:hunter2@git.test/shop.git");
+
+        let stage = "FROM base AS build\nCOPY . /src\nRUN tr A-Z a-z </src/.env >/bundle";
+        project.write("Dockerfile", format!("{stage}\n{DOCKERFILE}\nCOPY --from=build /bundle /"));
+        project.ok("deploy");
+        assert_eq!(project.in_app("cat /bundle"), "mode=fast");
+
+        project.write("Dockerfile", format!("{DOCKERFILE}\nCOPY . /www"));
+        let refusal = project.expect("deploy", 1);
+        assert!(refusal.contains("nodectl config import .env -a shop"), "{refusal}");
+        project.ok("deploy --accept ignored-env-file");
+        assert_eq!(project.in_app("grep url /www/.git/config"), "url = https://git.test/shop.git");
+
+        project.write("page", "new");
+        project.ok("deploy");
+        let status = project.node.json(&["status", "shop"]).to_string();
+        assert!(status.contains("the image has .env, which git ignores"), "{status}");
+    });
+}

@@ -128,7 +128,9 @@ fn check_app_token(at: &Workstation) {
 
     at.ok("as vic login 127.0.0.1 --name vic --token $(token operator --tenant a --role viewer)");
     at.fails("as vic image save shop:nodectl-build -o ~/saved.tar", "needs the role deployer");
-    at.ok("as vic image save blog:1 -o ~/saved.tar; as ci image save shop:nodectl-build -o ~/own.tar");
+    at.fails("as vic image save blog:1 -o ~/saved.tar", "needs the role deployer");
+    at.ok("as ci image save shop:nodectl-build -o ~/own.tar");
+    at.ok("as ann image load ~/image.tar; as vic image save base:1 -o ~/saved.tar");
 }
 
 fn check_registry(at: &Workstation) {

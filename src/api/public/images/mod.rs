@@ -103,7 +103,7 @@ impl v1::images_server::Images for Api {
             (named, _) => named?,
         };
         let mut image = self.host.image(&record.digest).await.map_err(Fault::from)?;
-        if !scope.may_read(&view.state, &name, &record) {
+        if !scope.may_read(&view.state, &name, &record, &image.labels) {
             hide_variables(&mut image);
         }
 

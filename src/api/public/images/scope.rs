@@ -11,8 +11,11 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::manifest::built::{INPUTS_LABEL, REVISION_LABEL};
+use nodectl_model::task::Kind;
 use nodectl_model::tenant::rights::{Grant, Rights, Role};
-use std::collections::BTreeSet;
+use nodectl_project::private_files::LEFT_OUT_LABEL;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,16 +133,32 @@ impl ImageScope {
             || self.is_lent_to_preview(state, name)
     }
 
-    /// Whether the caller may read the content of an image that it has found as `name`. A reference such as
-    /// `shop@DIGEST` hides the tag, so one of the image's stored names must allow it too.
-    pub fn may_read(&self, state: &ClusterState, name: &str, image: &ImageRecord) -> bool {
-        let stored = self.own_images(state).filter(|(_, record)| record.digest == image.digest);
+    /// Whether the caller may read the content of an image that it has found as `name`. Only deployers read one that the
+    /// cluster built. A reference such as `shop@DIGEST` may name any app, so one of the stored names must allow it too.
+    pub fn may_read(
+        &self,
+        state: &ClusterState,
+        name: &str,
+        image: &ImageRecord,
+        labels: &BTreeMap<String, String>,
+    ) -> bool {
+        let stored = self.tenant_images(state).filter(|(_, record)| record.digest == image.digest);
         let names: Vec<&str> = stored.map(|(name, _)| name).collect();
-        self.may_save(name) && (names.is_empty() || names.iter().any(|name| self.may_save(name)))
-    }
+        if self.deployable.covers(name)
+            && (names.is_empty() || names.iter().any(|it| self.deployable.covers(it)))
+        {
+            return true;
+        }
 
-    fn may_save(&self, name: &str) -> bool {
-        !is_generated(name) || self.deployable.covers(name)
+        // An earlier release gave some builds no label.
+        let is_built =
+            [INPUTS_LABEL, REVISION_LABEL, LEFT_OUT_LABEL].iter().any(|label| labels.contains_key(*label))
+                || names.iter().chain([&name]).any(|name| is_generated(name))
+                || state
+                    .tasks()
+                    .iter()
+                    .any(|task| task.kind == Kind::Build && task.image == image.digest.as_str());
+        !is_built
     }
 
     /// A preview may run its original's images, except the generated ones.
@@ -274,16 +293,29 @@ mod tests {
     }
 
     #[test]
-    fn only_a_deployer_saves_a_generated_image() {
-        for (name, expected) in [
-            ("wiki:1.4", true),
-            ("shop:nodectl-build", true),
-            ("wiki:nodectl-build", false),
-            ("wiki:nodectl-rebuild@sha256:12", false),
-            ("wiki:source-0123", false),
-            ("nodectl-files/wiki:latest", false),
+    fn only_a_deployer_saves_a_built_image_under_any_name() {
+        let image = ImageRecord {
+            digest: nodectl_model::ids::Digest::new(&format!("sha256:{:064x}", 1)).unwrap(),
+            size_bytes: 1,
+            platform: "linux/amd64".into(),
+            loaded_at: Default::default(),
+            variants: Default::default(),
+            provenance: None,
+        };
+        for (name, label, expected) in [
+            ("wiki:1.4", "maintainer", true),
+            ("wiki:1.4", "nodectl.inputs", false),
+            ("wiki:pipeline-12", "nodectl.revision", false),
+            ("shop:1.4", "nodectl.inputs", true),
+            ("shop:nodectl-build", "maintainer", true),
+            ("wiki:nodectl-build", "maintainer", false),
+            ("wiki:nodectl-rebuild@sha256:12", "maintainer", false),
+            ("wiki:source-0123", "maintainer", false),
+            ("nodectl-files/wiki:latest", "maintainer", false),
         ] {
-            assert_eq!(mixed(Role::Viewer).may_save(name), expected, "{name}");
+            let labels = [(label.to_owned(), String::new())].into();
+            let may_read = mixed(Role::Viewer).may_read(&ClusterState::default(), name, &image, &labels);
+            assert_eq!(may_read, expected, "{name} with {label}");
         }
     }
 

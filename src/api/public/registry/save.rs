@@ -30,14 +30,14 @@ impl Api {
                 (Err(_), Some(release)) => self.image_of_release(release).await?,
                 (named, _) => named?,
             };
-            if !scope.may_read(&state, &name, &record) {
+            self.restore_named_image(&scope, &name, &record).await?;
+            if !scope.may_read(&state, &name, &record, &self.host.image(&record.digest).await?.labels) {
                 return Err(Fault::Denied(format!(
-                    "saving {name} needs the role deployer for its app, because it may hold the app's secrets: a \
-                     deployer can share a build by naming it, with `nodectl image build -t`"
+                    "saving {name} needs the role deployer for its app, because it was built from source, and may hold \
+                     secrets; a push token with --role viewer can pull it"
                 )));
             }
 
-            self.restore_named_image(&scope, &name, &record).await?;
             let name = ImageName::parse(&name).map_err(|error| Fault::Internal(error.to_string()))?;
             pins.push(self.host.fetch_image(&record.digest).await?.pin);
             images.push((name, record.digest.clone()));

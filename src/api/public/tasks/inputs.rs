@@ -151,6 +151,7 @@ fn differ_only_in_label(running: &[u8], built: &[u8]) -> bool {
         let config = document.get_mut("config")?.as_object_mut()?;
         let mut labels = config.remove("Labels").and_then(|it| it.as_object().cloned()).unwrap_or_default();
         labels.remove(INPUTS_LABEL);
+        labels.remove(nodectl_build::env_files::LABEL);
         Some((document, labels))
     };
     let (Some(running), Some(mut built)) = (without_label(running), without_label(built)) else {

@@ -308,6 +308,7 @@ impl Api {
             method,
             options,
             revision: spec.revision,
+            ignored_env_files: spec.ignored_env_files,
             inputs,
             caller,
             note,

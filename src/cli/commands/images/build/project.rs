@@ -157,7 +157,10 @@ impl Project {
 
         let secrets = options.secret_values.clone().into_iter().map(Ok);
         let secrets = secrets.chain(options.secret.iter().map(|text| read_secret(text)));
+        // A checkout has only committed files, and buildpacks get no ignored one.
+        let may_have_ignored = matches!(method, Method::Dockerfile(_)) && !options.is_checkout();
         let spec = v1::BuildSpec {
+            ignored_env_files: if may_have_ignored { context.ignored_env_files()? } else { Vec::new() },
             tags: tags.to_vec(),
             method: Some(method),
             args: self.arguments(options),

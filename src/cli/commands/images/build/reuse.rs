@@ -137,6 +137,7 @@ fn settings(spec: &v1::BuildSpec) -> v1::BuildSpec {
         assumed_configs: Vec::new(),
         environment: None,
         is_plan: false,
+        ignored_env_files: Vec::new(),
         ..spec.clone()
     };
     match &mut spec.method {

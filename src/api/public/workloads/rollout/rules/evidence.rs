@@ -24,6 +24,8 @@ pub(crate) struct Evidence<'a> {
     pub store_rejection: Option<Rejection>,
     /// The private files of the serving site, if the new image leaves any out.
     pub served_files: Option<ServedFiles>,
+    /// The ignored env files of the new image that the app already runs.
+    pub running_env_files: nodectl_build::env_files::EnvFiles,
     pub stored_files_problem: Option<Rejection>,
     pub secret_variable_problem: Option<Rejection>,
     /// The hosts and ports that this node could not serve.
@@ -72,6 +74,8 @@ async fn gather_for_source(
     if !input.is_edit() {
         evidence.served_files = Box::pin(api.served_site_files(state, key, image, &input.image)).await;
     }
+    evidence.running_env_files =
+        Box::pin(super::safety::env_files::find_running(api, candidate, input)).await;
     if !viewer_plan::is_active() {
         let stored_files = Box::pin(api.check_stored_files(state, key, &input.declared)).await;
         evidence.stored_files_problem = rejection_of(stored_files)?;

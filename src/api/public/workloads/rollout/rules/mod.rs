@@ -55,6 +55,7 @@ mod routes {
 pub(crate) mod safety {
     pub mod capacity;
     pub mod confined_environment;
+    pub mod env_files;
     pub mod instance_counts;
     pub mod platform;
     pub mod preview_limits;
@@ -90,6 +91,7 @@ const RULES: &[Rule] = &[
     of_source("image-volume", WITH_SOURCE, data::image_volumes::check).with_image(),
     of_source("preview-limit", WITH_SOURCE, safety::preview_limits::check),
     of_source("private-site-file", WITH_SOURCE, routes::site_files::check).with_image(),
+    of_source("ignored-env-file", WITH_SOURCE, safety::env_files::check).with_image(),
     of_source("unrestricted-site", WITH_SOURCE, routes::site_access::check).with_image(),
     of_source("shared-resource", WITH_SOURCE, safety::shared_resources::check),
     of_source("upstream-job", WITH_SOURCE, references::upstream_jobs::check),
