@@ -58,6 +58,7 @@ MEASUREMENTS = {
     "logs": "bench/logs.py --megabytes 500",
     "why": "bench/why.py",
     "database-failover": "bench/database_failover.py --rounds 3",
+    "valkey-failover": "bench/valkey_failover.py --rounds 3",
     "database-speed": "bench/database_speed.py --rounds 3 --seconds 1 --scale 2 --requests 30000",
     "database-copies": "bench/database_copies.py --megabytes 500",
     "node-add": "bench/node_add.py",
