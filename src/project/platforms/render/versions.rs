@@ -4,6 +4,7 @@ use super::build::Service;
 use crate::compose::Outcome;
 use crate::languages::node_version;
 use crate::platforms::deployment::App;
+use nodejs_semver::{Range, Version};
 use regex::Regex;
 
 /// Each runtime with its official image, the default tag, and the variable that selects a version.
@@ -72,30 +73,18 @@ fn tag(runtime: &str, version: &str) -> Option<String> {
         [major, _] if is_plain && version.starts_with("~>") => Some(major.to_owned()),
         [major, minor, _] if is_plain && version.starts_with('~') => Some(format!("{major}.{minor}")),
         _ if is_plain => Some(plain.to_owned()),
-        _ if runtime == "node" => NODE_LINES.iter().find(|line| allows(version, **line)).map(u32::to_string),
+        _ if runtime == "node" => node_line(version).map(|line| line.to_string()),
         _ => None,
     }
 }
 
-/// Whether a range of npm allows the newest version of a release line.
-fn allows(range: &str, line: u32) -> bool {
-    let comparator = Regex::new(r"(<=|<|>=|>|)\s*v?(\d+)[\w.*]*(\s+-)?").expect("a constant pattern");
-    range.split("||").any(|alternative| {
-        let mut ends_span = false;
-        let mut comparators = comparator.captures_iter(alternative).peekable();
-        comparators.peek().is_some()
-            && comparators.all(|found| {
-                let major: u32 = found[2].parse().unwrap_or(u32::MAX);
-                let starts_span = found.get(3).is_some();
-                match (&found[1], std::mem::replace(&mut ends_span, starts_span)) {
-                    (_, true) | ("<=", _) => line <= major,
-                    ("<", _) => line < major,
-                    (">=" | ">", _) => line >= major,
-                    _ if starts_span => line >= major,
-                    _ => line == major,
-                }
-            })
-    })
+/// The release line for a range of npm. An image has the newest version of its line, so a line whose newest version the
+/// range allows comes before one that the range only overlaps.
+fn node_line(range: &str) -> Option<u32> {
+    let range = Range::parse(range).ok()?;
+    let allows_newest = |line: &u32| range.satisfies(&Version::from((*line, u32::MAX, 0)));
+    let overlaps = |line: &u32| Range::parse(format!("{line}.x")).is_ok_and(|line| range.allows_any(&line));
+    NODE_LINES.into_iter().find(allows_newest).or_else(|| NODE_LINES.into_iter().find(overlaps))
 }
 
 #[cfg(test)]
@@ -113,6 +102,9 @@ mod tests {
             ("node", ">=18.0.0 <21", Some("20")),
             ("node", "16 - 20", Some("20")),
             ("node", "^16 || ^18", Some("18")),
+            ("node", ">=20.1 <20.9", Some("20")),
+            ("node", ">22", Some("24")),
+            ("node", "<=22.3", Some("20")),
             ("node", "lts/*", None),
             ("python", "3.10", Some("3.10")),
             ("ruby", "~> 3.2.0", Some("3.2")),
