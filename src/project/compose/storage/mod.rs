@@ -283,6 +283,8 @@ impl Service<'_> {
             "/dev/random" | "/dev/urandom" if ["/dev/random", "/dev/urandom"].contains(&target) => {
                 Changed(format!("the container has its own {target}"))
             }
+            // `${FILE:-/dev/null}` makes a file optional.
+            "/dev/null" => Changed(format!("nothing is mounted at {target}")),
             "/dev/shm" if target == source => {
                 Changed("the container has its own /dev/shm; set shm_size".into())
             }

@@ -125,6 +125,13 @@ fn a_volume_of_the_image_below_uploaded_files_gets_a_volume() {
 }
 
 #[test]
+fn an_optional_file_that_is_not_given_mounts_nothing() {
+    let project = Fixture::of("services: {a: {image: a, volumes: ['${CA:-/dev/null}:/ca.pem:ro']}}").deploy();
+    assert_eq!(project.losses(), [""; 0]);
+    assert!(project.process("a").mounts.is_empty());
+}
+
+#[test]
 fn services_that_mount_the_same_code_share_one_synced_volume() {
     let text = "services:
       php: {image: a, volumes: ['./site:/www', /www/cache]}
