@@ -101,6 +101,29 @@ async fn kept_volume_refuses_canaries_and_a_second_instance() {
 }
 
 #[tokio::test]
+async fn converted_file_does_without_a_volume_that_a_manifest_would_be_refused_for() {
+    let converted = |keys: &str| v1::DeployRequest {
+        may_ignore_image_volumes: true,
+        ..manifest(&format!("{SHOP}\n{keys}"))
+    };
+    for keys in ["count = 2", "[deploy]\nstrategy = 'bluegreen'"] {
+        let world = World::new().await;
+        declare_volume(&world);
+        let notes = world.apps().deploy(converted(keys)).await.unwrap().into_inner().notes;
+        assert!(notes.iter().any(|note| note.contains("VOLUME /data gets no volume")), "{notes:?}");
+        assert_eq!(volumes(&world), [""; 0]);
+    }
+
+    let world = World::new().await;
+    declare_volume(&world);
+    world.apps().deploy(converted("")).await.unwrap();
+    world.settle();
+    assert_eq!(volumes(&world), ["anon-data:/data"]);
+    let refusal = world.apps().deploy(converted("count = 2")).await.unwrap_err();
+    assert!(refusal.message().contains("to leave the data of volume shop/anon-data.1"), "{refusal}");
+}
+
+#[tokio::test]
 async fn failed_scan_refuses_only_an_image_whose_volume_is_not_mounted() {
     let world = World::new().await;
     world.deployed(SHOP).await;

@@ -122,6 +122,7 @@ async fn prepare(
         restore_point_timeout_ms: args.restore_point_timeout.map(|limit| limit.as_millis() as u64),
         env: crate::commands::apps::exec::environment(&args.env)?,
         volumes: args.volume.clone(),
+        may_ignore_image_volumes: args.converted.is_some(),
         environment_context: args.build.deploy_environment.context.clone(),
         ..DeployRequest::default()
     };

@@ -250,6 +250,7 @@ impl Step {
             values: base.values,
             keeps_digest: base.keeps_digest,
             starts_stopped: base.starts_stopped,
+            may_ignore_image_volumes: app.image().is_none(),
             ..request
         };
         Ok(())

@@ -12,7 +12,7 @@ use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::ids::{AppKey, Digest};
 use nodectl_model::instance::Instance;
 use nodectl_model::manifest::image_volumes::{self, ImageVolume};
-use nodectl_proto::v1;
+use nodectl_proto::{UNBUILT_IMAGE, v1};
 
 /// A deploy, as far as it concerns the volumes of its image.
 pub(super) struct ImageVolumes<'a> {
@@ -25,6 +25,8 @@ pub(super) struct ImageVolumes<'a> {
     /// It is no mere change of a setting or a variable.
     has_new_source: bool,
     resets_scale: bool,
+    /// The source is a Compose file or that of another platform, which has no key to settle a `VOLUME`.
+    may_ignore: bool,
 }
 
 /// The image of a deploy.
@@ -61,7 +63,9 @@ impl<'a> ImageVolumes<'a> {
             SpecFrom::Edit => base.is_some_and(|base| base.image != *digest),
             _ => request.patch.as_ref().is_none_or(|patch| patch.takes_image),
         };
-        Self { state, key, declared, kept, has_new_source, resets_scale: request.reset_scale }
+        let resets_scale = request.reset_scale;
+        let may_ignore = request.may_ignore_image_volumes && has_new_source;
+        Self { state, key, declared, kept, has_new_source, resets_scale, may_ignore }
     }
 
     /// Completes a spec that has its edits and flags, and returns notes. A new app gets its volumes, and an existing one
@@ -77,17 +81,77 @@ impl<'a> ImageVolumes<'a> {
             if let Some(base) = app.and_then(|app| self.state.base_release(app)) {
                 image_volumes::keep_order(spec, &base.spec, &self.kept);
             }
+            let mut notes = Vec::new();
+            let ignored =
+                if self.may_ignore { self.ignored(api, spec, &deployed).await? } else { Vec::new() };
+            for (volume, reason) in &ignored {
+                volume.unmount(spec);
+                let path = volume.path.escape_debug();
+                notes.push(format!(
+                    "{}: the image's VOLUME {path} gets no volume, because {reason}",
+                    volume.process
+                ));
+            }
             self.kept.iter().try_for_each(|volume| volume.check(spec)).map_err(Fault::Invalid)?;
 
             let mut open = image_volumes::unmounted(spec, self.declared);
-            open.retain(|_| self.has_new_source);
+            open.retain(|volume| self.has_new_source && ignored.iter().all(|(other, _)| other != volume));
             if app.is_some_and(|app| app.serving.is_some()) {
                 self.check_no_data(api, spec, &open).await?;
             } else {
                 self.add(api, app, spec, &open, &deployed).await?;
             }
-            Ok(self.kept.iter().chain(&open).filter_map(|volume| volume.note(spec)).collect())
+            notes.extend(self.kept.iter().chain(&open).filter_map(|volume| volume.note(spec)));
+            Ok(notes)
         })
+    }
+
+    /// The paths for which a manifest would be refused, each with the reason. Fly and Render ignore every `VOLUME`.
+    async fn ignored(
+        &self,
+        api: &Api,
+        spec: &AppSpec,
+        deployed: &Deployed<'_>,
+    ) -> Result<Vec<(ImageVolume, &'static str)>, Fault> {
+        let app = self.state.app(self.key).map(|app| &**app);
+        let base = app.and_then(|app| self.state.base_release(app));
+        // The stand-in for an image that is not built resembles the serving one.
+        let digest = match base {
+            Some(base) if deployed.digest.as_str() == UNBUILT_IMAGE => &base.image,
+            _ => deployed.digest,
+        };
+
+        let open = image_volumes::unmounted(spec, self.declared);
+        let candidates = [image_volumes::anonymous(spec, self.declared), open.clone()].concat();
+        let mut ignored = Vec::new();
+        for volume in &candidates {
+            let is_implied = open.contains(volume) || self.kept.contains(volume);
+            if is_implied && !volume.suits_process(spec, self.scale_of(app, volume)) {
+                ignored.push((volume.clone(), "several containers of the process may run at once"));
+                continue;
+            }
+
+            // A volume in use may hold data beside an image's scripts, so it stays unless the process runs from it.
+            let is_in_use = base.is_some_and(|base| has_mount_at(&base.spec, &volume.path));
+            let runs_there = runs_from(&volume.path, &spec.processes[&volume.process], deployed.image);
+            let may_be_own_code = if deployed.is_built {
+                runs_there || !is_in_use
+            } else {
+                runs_there && open.contains(volume)
+            };
+            if may_be_own_code && has_code(api, digest, &volume.path).await? {
+                ignored.push((volume.clone(), "it would hide the code of later releases"));
+            }
+        }
+        Ok(ignored)
+    }
+
+    /// The count that `scale` has given the volume's process, unless the deploy resets it.
+    fn scale_of(&self, app: Option<&App>, volume: &ImageVolume) -> Option<u32> {
+        if self.resets_scale {
+            return None;
+        }
+        app?.scale.get(&volume.process).copied()
     }
 
     async fn add(
@@ -105,8 +169,7 @@ impl<'a> ImageVolumes<'a> {
                 return Err(Fault::Invalid(volume.refusal_for_code(spec)));
             }
 
-            let scale = app.filter(|_| !self.resets_scale).and_then(|app| app.scale.get(&volume.process));
-            volume.add(spec, scale.copied(), deployed.name).map_err(Fault::Invalid)?;
+            volume.add(spec, self.scale_of(app, volume), deployed.name).map_err(Fault::Invalid)?;
         }
         Ok(())
     }
@@ -139,6 +202,10 @@ impl<'a> ImageVolumes<'a> {
             None => Ok(()),
         }
     }
+}
+
+fn has_mount_at(spec: &AppSpec, path: &str) -> bool {
+    spec.processes.values().flat_map(|process| &process.mounts).any(|mount| mount.path == path)
 }
 
 /// Whether the process works in the directory, or its command names a file there. Scripts in other volumes of an image

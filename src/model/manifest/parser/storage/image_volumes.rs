@@ -113,6 +113,20 @@ pub fn unmounted(spec: &AppSpec, declared: &[String]) -> Vec<ImageVolume> {
     found
 }
 
+/// The `declared` paths at which the spec has a volume that nobody has named or shared.
+pub fn anonymous(spec: &AppSpec, declared: &[String]) -> Vec<ImageVolume> {
+    let mut found = Vec::new();
+    for (name, process) in &spec.processes {
+        for mount in process.mounts.iter().filter(|mount| declared.contains(&mount.path)) {
+            let volume = ImageVolume { process: name.clone(), path: mount.path.clone() };
+            if *mount == volume.to_mount(anonymous_name(&mount.path)) {
+                found.push(volume);
+            }
+        }
+    }
+    found
+}
+
 impl ImageVolume {
     /// Mounts a new volume. `scale` overrides the process's count.
     ///
@@ -134,6 +148,19 @@ impl ImageVolume {
 
         self.mount(spec, self.unused_name(spec));
         self.check(spec)
+    }
+
+    /// Whether [`Self::add`] would accept the process, apart from any mount that it has at the path.
+    pub fn suits_process(&self, spec: &AppSpec, scale: Option<u32>) -> bool {
+        let mut trial = spec.clone();
+        self.unmount(&mut trial);
+        self.add(&mut trial, scale, "").is_ok()
+    }
+
+    pub fn unmount(&self, spec: &mut AppSpec) {
+        if let Some(process) = spec.processes.get_mut(&self.process) {
+            process.mounts.retain(|mount| mount.path != self.path);
+        }
     }
 
     /// Repeats the parser's checks for a volume that the manifest does not name.
