@@ -128,6 +128,7 @@ fn arguments(options: Options) -> DeployArguments {
     }
 
     let what = &mut args.what;
+    what.way.original = options.original_way;
     what.environment = options.environment;
     what.port = options.port.map(u16::from);
     what.env = options.env.iter().map(|(name, value)| format!("{name}={value}")).collect();

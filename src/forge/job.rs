@@ -17,6 +17,7 @@ use nodectl_model::forge::{ENDED_PREVIEWS, setting_key};
 use nodectl_model::ids::{AppKey, AppName};
 use nodectl_model::task::{Kind, State};
 use nodectl_model::tenant::rights::{Grant, Role};
+use nodectl_project::ways::Record;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -315,7 +316,8 @@ impl Follower {
         fetched.fetch_linked(&connection.directory, &policy).await?;
 
         // A preview's volumes start empty, and are deleted with it.
-        let child = child::Options { force: true, yes: true, ..Default::default() };
+        let original_way = Some(way_of(&self.state(), parent).to_owned());
+        let child = child::Options { force: true, yes: true, original_way, ..Default::default() };
         let options = DeployOptions { subdirectory: connection.directory.clone(), child, is_preview: true };
         self.roll_out(target, &app, fetched, options, attempt).await
     }
@@ -424,13 +426,21 @@ impl Follower {
     }
 }
 
-/// The app of a connection or, if there is none, the apps of the project with that name.
+/// The app of a connection or, if it is the main service of a Compose project or there is none, that project's apps.
 pub(super) fn apps_named<'a>(state: &'a ClusterState, key: &AppKey) -> Vec<&'a nodectl_model::app::App> {
     let all = || state.apps_of(&key.tenant).map(Arc::as_ref);
+    let is_main_service = Record::decode(way_of(state, key)).is_some_and(|record| record.names_main_service)
+        && state.project_of(key).as_ref() == Some(&key.app);
     match all().find(|app| app.key == *key) {
-        Some(app) => vec![app],
-        None => all().filter(|app| state.membership_of(app).is_some_and(|it| it.name == key.app)).collect(),
+        Some(app) if !is_main_service => vec![app],
+        _ => all().filter(|app| state.membership_of(app).is_some_and(|it| it.name == key.app)).collect(),
     }
+}
+
+/// The text with which an app remembers its way to deploy.
+fn way_of<'a>(state: &'a ClusterState, key: &AppKey) -> &'a str {
+    let release = state.app(key).and_then(|app| state.base_release(app));
+    release.and_then(|it| it.spec.metadata.source.as_ref()).map_or("", |source| source.choice.as_str())
 }
 
 /// The newest deployment of each app of a connection, if its id is above `last`.

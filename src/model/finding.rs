@@ -26,6 +26,7 @@ pub mod code {
     pub const REPLACED_ENVIRONMENT: &str = "replaced-environment";
     pub const RESET_SETTING: &str = "reset-setting";
     pub const ROLLBACK: &str = "rollback";
+    pub const SECOND_APP: &str = "second-app";
     pub const STRANDED_VOLUME: &str = "stranded-volume";
     pub const UNCHECKED_TAG: &str = "unchecked-tag";
     pub const UNDONE_EDIT: &str = "undone-edit";

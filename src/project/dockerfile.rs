@@ -154,6 +154,14 @@ impl Dockerfile {
         })
     }
 
+    /// Whether a build from the top of the source copies anything from outside the file's own directory.
+    pub(crate) fn copies_from_other_directories(&self) -> bool {
+        let own = split(&self.path).0;
+        let mut sources = self.instructions.iter().flat_map(Instruction::sources);
+        sources.any(|source| !normalize(Path::new(source)).starts_with(own))
+            || self.all("RUN").any(|it| it.text.contains("type=bind") || it.text.contains("target=."))
+    }
+
     /// Whether it copies anything to a relative path.
     fn copies_here(&self) -> bool {
         let copies = self.image().into_iter().filter(|it| it.keyword == "COPY" || it.keyword == "ADD");

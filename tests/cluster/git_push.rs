@@ -184,7 +184,8 @@ fn a_push_that_would_lose_data_is_refused_until_its_path_names_a_way() {
             "[http_service]\ninternal_port = 8080\n[mounts]\nsource = \"data\"\ndestination = \"/data\"";
         ada.sh(&format!("rm nodectl.toml; echo '{fly}' > fly.toml; mkdir scripts; cp Dockerfile scripts"))
             .unwrap();
-        ada.sh("git add .; git commit -qm ways").unwrap();
+        ada.sh("echo 'services: { web: { build: . } }' > compose.yaml; git add .; git commit -qm ways")
+            .unwrap();
         let push = |path: &str| format!("git push ssh://git@127.0.0.1:7422/{path} main");
 
         let refusal = ada.sh(&push("shop.git")).unwrap_err();
@@ -196,6 +197,9 @@ fn a_push_that_would_lose_data_is_refused_until_its_path_names_a_way() {
         ada.sh(&push("shop.git/fly.toml")).unwrap();
         wait_for_page("shop", "one");
         assert!(ada.sh("nodectl volume ls").unwrap().contains("data"));
+        let again =
+            ada.sh(&format!("git commit -q --allow-empty -m again; {} 2>&1", push("shop.git"))).unwrap();
+        assert!(again.contains("using fly.toml, as the last deploy did"), "{again}");
 
         ada.sh(&push("other.git/scripts/Dockerfile")).unwrap();
         ada.sh(&format!("echo two > page; git commit -qam two; {}", push("other.git/scripts/Dockerfile")))
@@ -226,7 +230,7 @@ fn a_pushed_compose_file_is_a_project_unless_the_name_is_an_app() {
         wait_for_page("shop", "two");
 
         let output = ada.sh(&format!("{} 2>&1", push("other.git"))).unwrap();
-        assert!(output.contains("compose.yaml is not used"), "{output}");
+        assert!(output.contains("using the file that builds the Dockerfile: compose.yaml"), "{output}");
         wait_for_page("other", "two");
 
         ada.sh("nodectl config set --set store GREETING=hello; nodectl git remote -a store -r store --dir compose.yaml").unwrap();

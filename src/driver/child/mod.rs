@@ -76,6 +76,8 @@ pub struct Options {
     pub mode: Mode,
     /// The repository for the app to remember, if the server has fetched the commit.
     pub origin: Option<Origin>,
+    /// Set for a preview: the `choice` of its original's source.
+    pub original_way: Option<String>,
     pub environment: Option<String>,
     pub port: Option<NonZeroU16>,
     pub env: BTreeMap<String, String>,

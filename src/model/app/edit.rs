@@ -74,7 +74,7 @@ pub struct Source {
     pub warnings: Vec<String>,
     /// The first line of the commit message; empty if unknown.
     pub commit_subject: String,
-    /// `NAME:FILE`, if a deploy of a directory under that name took this deployment file or Dockerfile.
+    /// The way to deploy the source, as `nodectl_project::ways::Record` writes it; empty for a plain build.
     pub choice: String,
 }
 

@@ -2,6 +2,7 @@
 
 use super::Error;
 use super::yaml::{entries, items, take};
+use crate::ways::Mounted;
 use nodectl_model::manifest::image_volumes::anonymous_name;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,6 +105,11 @@ impl App {
             Some(format!("{source}:{}", volume["path"].as_str()?))
         };
         items(&self.manifest["process"][self.process_name]["volumes"]).iter().filter_map(describe).collect()
+    }
+
+    /// Its named volumes.
+    pub fn mounted(&self) -> Vec<Mounted> {
+        Mounted::of_manifest(&self.name, &self.manifest)
     }
 
     /// Its variables, including the values of secret ones.

@@ -79,6 +79,8 @@ pub struct Deployed {
     pub restarted: BTreeSet<String>,
     /// The app, the name and the path of each mounted volume.
     pub mounts: BTreeSet<(String, String, String)>,
+    /// See [`crate::ways::Record::volume_names`].
+    pub volume_names: BTreeMap<String, String>,
     /// The tenant has a quota, which counts memory limits.
     pub has_memory_quota: bool,
     /// The node is this machine, so a path that is missing here is missing there.

@@ -5,7 +5,8 @@ use super::storage::directory::is_database_file;
 use super::values::image_name;
 use super::yaml::{is_true, items};
 use super::{App, Deployed, Error, Options, Outcome, Source, Target};
-use crate::ways::{Build, Outline, Step, StepKind, Volume};
+use crate::source::find_dockerfile;
+use crate::ways::{Build, Outline, Service, Step, StepKind};
 use nodectl_model::manifest::image_volumes::holds_data;
 use serde_json::Value;
 use std::path::Path;
@@ -37,24 +38,32 @@ impl Options {
         });
 
         let builds_nothing = source.services().all(|(_, service)| service["build"].is_null());
-        let is_own = |name: &str| {
-            let service = source.service(name);
-            let is_named = image_name(service) == app || ["app", "web"].contains(&name);
-            let is_published = is_named || (builds_nothing && may_be_published);
-            image_name(service) == app
-                || (!is_supporting(image_name(service)) && is_published)
-                || (service["build"].is_object() && !is_supporting(name) && name != "db")
-        };
-        outline.is_for_development =
-            source.runs_working_copy() || !project.apps.iter().any(|app| is_own(&app.service));
+        outline.is_for_development = source.runs_working_copy();
+        outline.project = Some(project.name.clone());
 
+        let own_name = app;
         for app in &project.apps {
-            let service = source.service(&app.service);
-            let is_own = is_own(&app.service);
+            let name = app.service.as_str();
+            let service = source.service(name);
+            let is_tool = is_supporting(image_name(service));
+            let is_certain = image_name(service) == own_name
+                || (!is_tool && ["app", "web"].contains(&name))
+                || (service["build"].is_object() && !is_supporting(name) && name != "db");
+            let is_own = is_certain || (!is_tool && builds_nothing && may_be_published);
+
+            let process = &app.manifest["process"][app.process_name];
+            outline.needs_review |= items(&process["volumes"]).iter().any(|mount| !mount["host"].is_null());
+            outline.runs_source |= is_certain;
             outline.apps.push(app.name.clone());
-            outline.volumes.extend(data_paths(app, service).map(|path| Volume::new(path, is_own)));
-            outline.builds.extend(build(&service["build"], is_own));
             outline.steps.extend(step(app, service, is_own));
+            outline.services.push(Service {
+                name: name.to_owned(),
+                is_own,
+                is_public: is_public(app),
+                paths: data_paths(app, service).map(str::to_owned).collect(),
+                build: build(&service["build"]),
+                is_plain: false,
+            });
         }
         Ok(outline)
     }
@@ -83,7 +92,8 @@ fn data_paths<'a>(app: &'a App, service: &'a Value) -> impl Iterator<Item = &'a 
         let at_target = |key: &str| items(&process[key]).iter().find(|it| it["path"] == *target);
         let name = target.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
         let is_volume = at_target("files").is_none()
-            && at_target("volumes").is_some_and(|volume| volume["tmpfs"].is_null());
+            && at_target("volumes")
+                .is_some_and(|volume| volume["tmpfs"].is_null() && !is_host_setting(volume));
         let is_database = name == "db" || is_database_file(name);
         (is_volume || is_database) && holds_data(target) && !GENERATED.contains(&name)
     };
@@ -91,11 +101,25 @@ fn data_paths<'a>(app: &'a App, service: &'a Value) -> impl Iterator<Item = &'a 
     written.filter_map(|mount| mount["target"].as_str()).filter(is_data)
 }
 
-fn build(table: &Value, is_own: bool) -> Option<Build> {
+fn is_host_setting(mount: &Value) -> bool {
+    mount["host"].as_str().is_some_and(|path| Path::new(path).starts_with("/etc"))
+}
+
+fn is_public(app: &App) -> bool {
+    app.is_web()
+        || !app.manifest["route"].is_null()
+        || !app.manifest["process"][app.process_name]["public_udp"].is_null()
+        || items(&app.manifest["tcp"]).iter().any(|tcp| !tcp["public_port"].is_null())
+}
+
+fn build(table: &Value) -> Option<Build> {
     let context = Path::new(table["context"].as_str()?);
-    let is_last_stage = table["target"].is_null() && table["dockerfile_inline"].is_null();
-    let dockerfile = context.join(table["dockerfile"].as_str().unwrap_or("Dockerfile"));
-    (is_own && is_last_stage).then(|| Build { context: context.to_owned(), dockerfile })
+    let name = table["dockerfile"].as_str().or(find_dockerfile(context)).unwrap_or("Dockerfile");
+    Some(Build {
+        context: context.to_owned(),
+        dockerfile: table["dockerfile_inline"].is_null().then(|| context.join(name)),
+        target: table["target"].as_str().map(str::to_owned),
+    })
 }
 
 /// `None` for the service that a plain build would replace.

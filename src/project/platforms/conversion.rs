@@ -4,11 +4,13 @@ use super::deployment::{App, Deployment};
 use super::document::Key;
 use super::{Error, Format, has_project};
 use crate::compose::Outcome;
-use crate::compose::syntax::yaml::entries;
+use crate::compose::syntax::yaml::{entries, entries_mut};
 use crate::label::label_from;
 use crate::listing::{self, Listing};
 use crate::source;
+use crate::ways::Mounted;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 const MANIFEST: &str = "nodectl.toml";
@@ -118,6 +120,25 @@ impl Conversion {
 impl App {
     pub fn text(&self) -> String {
         to_toml(&self.manifest)
+    }
+
+    /// Its named volumes.
+    pub fn mounted(&self) -> Vec<Mounted> {
+        Mounted::of_manifest(&self.name, &self.manifest)
+    }
+
+    /// As [`Self::text`], with the names of [`crate::ways::Record::volume_names`].
+    pub fn text_with_volumes(&self, names: &BTreeMap<String, String>) -> String {
+        let mut manifest = self.manifest.clone();
+        for (_, process) in manifest.get_mut("process").into_iter().flat_map(entries_mut) {
+            for mount in process.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
+                let key = format!("{}/{}", self.name, mount["name"].as_str().unwrap_or_default());
+                if let Some(name) = names.get(&key) {
+                    mount["name"] = name.as_str().into();
+                }
+            }
+        }
+        to_toml(&manifest)
     }
 
     /// Refuses each key of the file from which an invalid key of the manifest came.

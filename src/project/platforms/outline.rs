@@ -3,12 +3,12 @@
 use super::{App, Conversion};
 use crate::compose::syntax::yaml::{entries, items};
 use crate::source::find_dockerfile;
-use crate::ways::{Build, Outline, Step, StepKind, Volume};
+use crate::ways::{Build, Outline, Service, Step, StepKind};
 
 impl Conversion {
     pub(crate) fn outline(&self) -> Outline {
         let refusal = self.refusals().next().map(|(key, reason)| format!("{}: {reason}", key.report.key));
-        let mut outline = Outline { refusal, ..Outline::default() };
+        let mut outline = Outline { refusal, runs_source: true, ..Outline::default() };
 
         let apps = &self.deployment.apps;
         for app in apps {
@@ -18,8 +18,16 @@ impl Conversion {
             let paths = mounts.filter_map(|mount| mount["path"].as_str());
 
             outline.apps.push(app.name.clone());
-            outline.volumes.extend(paths.map(|path| Volume::new(path, is_own)));
-            outline.builds.extend(self.build(app));
+            outline.needs_review |= !app.required.is_empty();
+            let serves = !app.get("process.web").is_null() || app.site_directory().is_some();
+            outline.services.push(Service {
+                name: app.name.clone(),
+                is_own,
+                is_public: serves && *app.get("public") != false,
+                paths: paths.map(str::to_owned).collect(),
+                build: self.build(app),
+                is_plain: false,
+            });
             outline.steps.extend(if is_own {
                 steps(app)
             } else {
@@ -32,18 +40,20 @@ impl Conversion {
         outline
     }
 
-    /// `None` unless the app is the last stage of a Dockerfile in the source.
+    /// `None` for an image and for a static site.
     fn build(&self, app: &App) -> Option<Build> {
-        let table = app.get("build");
-        let has_other_method =
-            ["buildpack", "builder", "static", "target"].iter().any(|key| !table[*key].is_null());
-        if has_other_method || app.dockerfile.is_some() || !app.get("image").is_null() {
+        if !app.get("image").is_null() || app.site_directory().is_some() {
             return None;
         }
 
+        let table = app.get("build");
         let context = self.root.join(&app.directory).join(table["context"].as_str().unwrap_or_default());
-        let dockerfile = context.join(table["dockerfile"].as_str().or(find_dockerfile(&context))?);
-        Some(Build { context, dockerfile })
+        let has_other_method =
+            app.dockerfile.is_some() || ["buildpack", "builder"].iter().any(|key| !table[*key].is_null());
+        let name =
+            if has_other_method { None } else { table["dockerfile"].as_str().or(find_dockerfile(&context)) };
+        let dockerfile = name.map(|name| context.join(name));
+        Some(Build { context, dockerfile, target: table["target"].as_str().map(str::to_owned) })
     }
 }
 

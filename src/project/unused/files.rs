@@ -10,7 +10,10 @@ pub(super) fn of_way(way: &Way, source: &Listing<'_>, deploy: &Deploy) -> Option
     let file = &way.file;
     let is_open = !deploy.is_existing && !deploy.has_manifest;
     let is_built = deploy.dockerfile().is_some_and(|built| built.path == *file);
-    if file.is_empty() || is_built || way.outline.is_for_development {
+    // The guess that a file is for development silences its warnings, but must not hide its data.
+    let is_for_development = way.outline.is_for_development;
+    let must_be_named = is_open && !way.is_partial && way.has_data();
+    if file.is_empty() || is_built || (is_for_development && !must_be_named) {
         return None;
     }
     if let Kind::Unreadable(error) = &way.kind {
@@ -30,15 +33,18 @@ pub(super) fn of_way(way: &Way, source: &Listing<'_>, deploy: &Deploy) -> Option
 
     let mut steps: Vec<&Step> = way.outline.steps.iter().filter(|step| lacks(step, source, deploy)).collect();
     steps.retain(|step| is_open || (is_vital(step) && !way.is_partial));
-    let is_warning = !lost.is_empty() || (!way.is_partial && steps.iter().any(|step| is_vital(step)));
+    let lacks_work = !way.is_partial && !is_for_development && steps.iter().any(|step| is_vital(step));
+    let is_warning = !lost.is_empty() || lacks_work;
 
     let is_foreign = matches!(way.kind, Kind::Foreign { .. });
-    let is_listed = if is_foreign { !steps.is_empty() } else { is_open && !deploy.is_chosen };
+    let is_listed =
+        if is_foreign { !steps.is_empty() } else { must_be_named || (is_open && !deploy.is_chosen) };
     if !is_warning && !is_listed {
         return None;
     }
 
-    let paths = if is_warning || is_foreign { lost } else { way.own_paths().collect() };
+    let all_paths = way.outline.volumes.iter().map(|volume| volume.path.as_str());
+    let paths = if is_warning || is_foreign { lost } else { all_paths.collect() };
     let volumes = paths.iter().map(|path| format!("a volume at {path}"));
     let parts: Vec<String> = volumes.chain(steps.iter().map(ToString::to_string)).collect();
     let mut summary = format!("{file} is not {}", if is_dockerfile { "built" } else { "used" });
@@ -47,10 +53,8 @@ pub(super) fn of_way(way: &Way, source: &Listing<'_>, deploy: &Deploy) -> Option
     }
 
     let mut advice: Vec<String> = steps.iter().filter_map(|step| setting(step)).collect();
-    if let Some(reason) = &way.outline.refusal {
-        advice.push(format!("it cannot be deployed as it is: {reason}"));
-    } else if !is_foreign {
-        advice.push(format!("to deploy it: {}", deploy.caller.instruction(way)));
+    if way.outline.refusal.is_some() || !is_foreign {
+        advice.push(deploy.caller.advice(way));
     } else if !paths.is_empty() {
         advice.push(format!("to keep the data: {}", deploy.caller.instruction(way)));
     }

@@ -89,6 +89,22 @@ fn other_ways_are_listed_only_for_a_new_app() {
 }
 
 #[test]
+fn a_file_for_development_is_named_once_if_it_has_data() {
+    let with = |keys: &str, deploy: &Deploy| {
+        let compose = format!("services: {{ web: {{ build: ., {keys} }} }}\nvolumes: {{ data: }}");
+        report(deploy, &[("Dockerfile", ""), ("compose.example.yaml", &compose)])
+    };
+    let volume = "volumes: ['data:/srv/data']";
+    assert_eq!(
+        with(volume, &with_dockerfile("")),
+        "compose.example.yaml is not used; it declares a volume at /srv/data\n\
+         to deploy it: nodectl deploy -f compose.example.yaml -p shop --accept second-app"
+    );
+    assert_eq!(with("init: true", &with_dockerfile("")), "");
+    assert_eq!(with(volume, &Deploy { is_existing: true, ..with_dockerfile("") }), "");
+}
+
+#[test]
 fn a_procfile_counts_as_used_only_with_buildpacks() {
     let files = [("Procfile", "web: serve\nmail: send")];
     assert_eq!(report(&with_buildpacks(), &files), "");

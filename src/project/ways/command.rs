@@ -3,6 +3,7 @@
 use super::{Kind, Way, is_named_from_top};
 use crate::label::{label_from, some_of};
 use crate::listing::split;
+use nodectl_model::finding::code;
 
 /// The deploy that the choices are shown to.
 #[derive(Clone, Default)]
@@ -60,7 +61,11 @@ impl Caller {
 
         let mut words = Vec::new();
         match &way.kind {
-            Kind::Dockerfile { context } => return self.deploy(context, Some(&way.file)),
+            Kind::Dockerfile { context } => {
+                words.push(self.argument(context));
+                words.push(format!("--dockerfile {}", self.argument(&way.file)));
+                words.extend(way.outline.apps.iter().map(|app| format!("-a {app}")));
+            }
             Kind::Foreign { dockerfile } => {
                 let flags = way.volume_flags().into_iter().map(|flag| format!(" -v {}", quote(&flag)));
                 return self.deploy("", dockerfile.as_deref()) + &flags.collect::<String>();
@@ -81,6 +86,23 @@ impl Caller {
             Kind::Unreadable(_) => words.push(format!("-f {}", self.argument(&way.file))),
         }
         self.command(&words)
+    }
+
+    /// The advice on a way that a deploy leaves unused, in one sentence.
+    pub fn advice(&self, way: &Way) -> String {
+        if let Some(reason) = &way.outline.refusal {
+            return format!("it cannot be deployed as it is: {reason}");
+        }
+        let runs_own_code = !way.is_partial && way.outline.services.iter().any(|service| service.is_own);
+        let has_other_apps = runs_own_code && way.outline.apps != [self.app.as_str()];
+        let mut advice = format!("to deploy it: {}", self.instruction(way));
+        if has_other_apps && !self.is_server {
+            advice += &format!(" --accept {}", code::SECOND_APP);
+        }
+        if let Some(error) = &way.outline.missing_values {
+            advice.insert_str(0, &format!("it needs values first ({error}); "));
+        }
+        advice
     }
 
     /// The name of the app in a directory of the source. A subdirectory is an app of its own.

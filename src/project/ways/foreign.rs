@@ -1,10 +1,12 @@
 //! Reads the volumes and steps of the deployment files that nodectl cannot deploy, so that they can be named.
 
-use super::{Outline, Step, StepKind, Volume};
+use super::{Build, Outline, Service, Step, StepKind};
 use crate::compose::syntax::yaml::{self, entries, items, strings};
 use crate::platforms::Error;
+use crate::source::find_dockerfile;
 use regex::Regex;
 use serde_json::Value;
+use std::path::Path;
 
 const KAMAL: &str = "config/deploy.yml";
 const FILES: [&str; 7] =
@@ -26,19 +28,24 @@ pub(super) fn is_foreign(path: &str) -> bool {
     FILES.contains(&path)
 }
 
-/// Returns the outline, and the Dockerfile that the file builds. `default` is that of the top directory.
-pub(super) fn read(
-    path: &str,
-    text: &str,
-    default: Option<&str>,
-) -> Result<(Outline, Option<String>), Error> {
+/// Returns the outline, and the Dockerfile that the file builds. `root` is the top of the source.
+pub(super) fn read(path: &str, text: &str, root: &Path) -> Result<(Outline, Option<String>), Error> {
     let document = parse(path, text)?;
-    let mut outline = Outline { volumes: volumes(&document), steps: steps(&document), ..Outline::default() };
+    let mut outline = Outline { steps: steps(&document), ..Outline::default() };
 
     let named = ["/builder/dockerfile", "/build/dockerfilePath", "/build/docker/web"]
         .iter()
         .find_map(|pointer| document.pointer(pointer)?.as_str());
-    let dockerfile = named.map(|file| file.trim_start_matches("./").trim_start_matches('/')).or(default);
+    let dockerfile = named.map(|file| file.trim_start_matches("./").trim_start_matches('/'));
+    let dockerfile = dockerfile.or(find_dockerfile(root));
+    let build =
+        Build { context: root.to_owned(), dockerfile: dockerfile.map(|file| root.join(file)), target: None };
+    outline.services.push(Service {
+        is_own: true,
+        paths: volumes(&document),
+        build: Some(build),
+        ..Service::default()
+    });
     // Railway's builders put the app into the same directory as buildpacks do.
     if path == KAMAL && dockerfile.is_none() {
         outline.refusal = Some("its paths are those of an image whose Dockerfile is not here".to_owned());
@@ -60,15 +67,12 @@ fn parse(path: &str, text: &str) -> Result<Value, Error> {
     Ok(documents?.into_iter().next().unwrap_or_default())
 }
 
-fn volumes(document: &Value) -> Vec<Volume> {
+fn volumes(document: &Value) -> Vec<String> {
     let of_roles = entries(&document["servers"]).flat_map(|(_, role)| strings(&role["options"]["volume"]));
     let mounts = strings(&document["volumes"]).chain(of_roles).filter(|mount| !mount.ends_with(":ro"));
     let targets = mounts.filter_map(|mount| mount.split(':').nth(1));
     let paths = targets.chain(document["deploy"]["requiredMountPath"].as_str());
-    paths
-        .filter(|path| path.starts_with('/') && !path.ends_with(".sock"))
-        .map(|it| Volume::new(it, true))
-        .collect()
+    paths.filter(|path| path.starts_with('/') && !path.ends_with(".sock")).map(str::to_owned).collect()
 }
 
 fn steps(document: &Value) -> Vec<Step> {

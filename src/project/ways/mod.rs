@@ -6,19 +6,23 @@
 //!   Dockerfiles ─────────────────── crate::dockerfile ───┘      └────▶ command.rs: the text of each choice
 //! ```
 //!
-//! `survey.rs` finds and reads the files.
+//! `survey.rs` finds and reads the files. `record.rs` has the form in which an app remembers its way, and `volumes.rs`
+//! keeps the app's volumes when that changes.
 
 mod choice;
 mod command;
 mod foreign;
+mod record;
 mod survey;
 #[cfg(test)]
 pub(crate) mod tests;
+mod volumes;
 
 pub use choice::Decision;
 pub use command::{Caller, buildpack_flags};
-pub(crate) use survey::is_for_development;
-pub use survey::{Survey, is_named_from_top, is_skipped};
+pub use record::{Recipe, Record};
+pub use survey::{Survey, is_for_development, is_named_from_top, is_skipped};
+pub use volumes::{Mounted, MountedNow};
 
 use crate::label::label_from;
 use std::fmt;
@@ -31,7 +35,7 @@ pub(crate) const BUILDPACK_DIRECTORY: &str = "/app";
 pub struct Ways {
     /// The way of a deploy that chooses none. `None` if the top directory has nothing to deploy.
     pub plain: Option<Way>,
-    /// Deployment files come before Dockerfiles.
+    /// Those for production come first, and among equals deployment files come before Dockerfiles.
     pub others: Vec<Way>,
 }
 
@@ -83,7 +87,33 @@ pub struct Outline {
     pub refusal: Option<String>,
     /// The reader's error, if the user has to supply variables or an env file first.
     pub missing_values: Option<String>,
-    pub(crate) builds: Vec<Build>,
+    /// The name of a Compose project.
+    pub project: Option<String>,
+    /// It runs the source's own code for certain, and not only tools beside it.
+    pub runs_source: bool,
+    /// It mounts a host path, or leaves variables to the user.
+    pub(crate) needs_review: bool,
+    /// It is the Dockerfile of a proxy, a database or another container beside the app.
+    pub(crate) is_side_container: bool,
+    /// It is a Dockerfile that copies files from outside its own directory.
+    pub(crate) copies_source: bool,
+    /// The survey derives `volumes` from them.
+    pub(crate) services: Vec<Service>,
+}
+
+/// One app of a way.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Service {
+    pub name: String,
+    /// The reader's guess that it runs the source's code.
+    pub is_own: bool,
+    /// It gets a URL or a public port.
+    pub is_public: bool,
+    /// Those of its volumes.
+    pub paths: Vec<String>,
+    pub build: Option<Build>,
+    /// It builds what the plain way builds. Set by the survey.
+    pub is_plain: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -91,6 +121,8 @@ pub struct Volume {
     pub path: String,
     /// It belongs to the source's own code, and not to a database or a proxy beside it.
     pub is_own: bool,
+    /// Its service builds what the plain way builds.
+    pub is_plain: bool,
 }
 
 /// A part of a way besides its web process and its volumes.
@@ -116,7 +148,9 @@ pub enum StepKind {
 #[derive(Clone, Debug)]
 pub(crate) struct Build {
     pub context: PathBuf,
-    pub dockerfile: PathBuf,
+    /// `None` for buildpacks, and for a Dockerfile that is no file of the source.
+    pub dockerfile: Option<PathBuf>,
+    pub target: Option<String>,
 }
 
 impl Ways {
@@ -134,7 +168,14 @@ impl Way {
             Kind::Foreign { .. } => !self.outline.volumes.is_empty(),
             _ => true,
         };
-        is_deployable && !self.outline.is_for_development && self.outline.refusal.is_none()
+        let Outline { is_for_development, is_side_container, refusal, .. } = &self.outline;
+        is_deployable && !is_for_development && !is_side_container && refusal.is_none()
+    }
+
+    /// Whether it has a volume, or a database or another service beside the app.
+    pub fn has_data(&self) -> bool {
+        !self.outline.volumes.is_empty()
+            || self.outline.steps.iter().any(|step| step.kind == StepKind::Service)
     }
 
     /// The paths at which the source's own code keeps data.
@@ -164,9 +205,29 @@ impl Way {
     }
 }
 
-impl Volume {
-    pub(crate) fn new(path: &str, is_own: bool) -> Self {
-        Self { path: path.trim_end_matches('/').to_owned(), is_own }
+impl Outline {
+    /// The service that runs the source's Dockerfile. Among several, such as a server and its worker, it is the public one.
+    pub fn main_service(&self) -> Option<&str> {
+        self.main().map(|service| service.name.as_str())
+    }
+
+    fn main(&self) -> Option<&Service> {
+        let mut built: Vec<&Service> =
+            self.services.iter().filter(|it| it.builds_plain_dockerfile()).collect();
+        if built.len() > 1 {
+            built.retain(|service| service.is_public);
+        }
+        if let [only] = built[..] { Some(only) } else { None }
+    }
+}
+
+impl Service {
+    fn dockerfile(&self) -> Option<&Path> {
+        self.build.as_ref()?.dockerfile.as_deref()
+    }
+
+    fn builds_plain_dockerfile(&self) -> bool {
+        self.is_plain && self.dockerfile().is_some()
     }
 }
 

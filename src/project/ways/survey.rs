@@ -1,6 +1,6 @@
 //! Finds the deployment files and Dockerfiles of a directory, and has their readers outline them.
 
-use super::{Build, Caller, Kind, Outline, Volume, Way, Ways, foreign};
+use super::{Build, Caller, Kind, Outline, Recipe, Record, Service, Volume, Way, Ways, foreign};
 use crate::build_plan::{BuildPlan, Inputs, public_name};
 use crate::compose::{self, Options};
 use crate::dockerfile::{Dockerfile, is_dockerfile};
@@ -81,7 +81,39 @@ impl Ways {
         if plain.as_ref().is_some_and(is_unbuildable) {
             others.extend(Way::of_buildpacks(survey.root, source));
         }
-        Self { plain, others }
+        // Only the first few are described in full.
+        others.sort_by_key(|way| (way.outline.is_for_development, is_for_development(&way.file)));
+        let mut ways = Self { plain, others };
+        ways.mark_side_containers(survey);
+        ways
+    }
+
+    /// Beside the app's Dockerfile, another one is a side container if a file builds both, or if it lies in a directory
+    /// of its own and takes nothing else from the source.
+    fn mark_side_containers(&mut self, survey: &Survey<'_>) {
+        let has_top_dockerfile = self.plain.as_ref().is_some_and(Way::is_dockerfile);
+        let is_main = |way: &Way| way.outline.copies_source && !way.outline.is_for_development;
+        let has_main = has_top_dockerfile || self.others.iter().any(is_main);
+        let mut of_other_services = BTreeSet::new();
+        for services in self.others.iter().map(|way| &way.outline.services) {
+            if has_top_dockerfile && services.iter().any(|service| service.is_plain) {
+                let others = services.iter().filter(|service| !service.is_plain);
+                of_other_services.extend(others.filter_map(Service::dockerfile).map(Path::to_owned));
+            }
+        }
+
+        for way in self.others.iter_mut().filter(|way| way.is_dockerfile() && !way.is_partial) {
+            let is_self_contained = has_main && way.file.contains('/') && !way.outline.copies_source;
+            let is_other_service =
+                confine(survey.root, &way.file).is_ok_and(|it| of_other_services.contains(&it));
+            if is_self_contained || is_other_service {
+                way.is_partial = true;
+                way.outline.is_side_container = true;
+                let directory = split(&way.file).0;
+                way.outline.apps =
+                    vec![survey.caller.app_in(if directory.is_empty() { &way.file } else { directory })];
+            }
+        }
     }
 }
 
@@ -111,18 +143,72 @@ impl Survey<'_> {
         };
 
         let mut way = Way { file: path.to_owned(), kind, is_partial, outline };
-        for build in std::mem::take(&mut way.outline.builds) {
-            self.add_build(&mut way.outline, &build);
-        }
-        let mut seen = BTreeSet::new();
-        way.outline.volumes.sort_by_key(|volume| !volume.is_own);
-        way.outline.volumes.retain(|volume| seen.insert(volume.path.clone()));
-        way.outline.is_for_development |= is_for_development(path);
+        self.complete(&mut way.outline, is_dockerfile(path).then_some(path));
+        let has_only_tools =
+            way.outline.project.is_some() && way.outline.services.iter().all(|it| !it.is_own);
+        way.outline.is_for_development |= has_only_tools || is_for_development(path);
         way
     }
 
+    /// The outline of a recipe that has files. `None` if they cannot be read.
+    pub fn read_recipe(&self, recipe: &Recipe) -> Option<Outline> {
+        // A record may name any path.
+        let inside = |file: &String| self.text(&self.root.join(file)).ok().map(|_| self.root.join(file));
+        let files: Vec<PathBuf> = recipe.files.iter().map(inside).collect::<Option<_>>()?;
+        let mut outline = if recipe.is_compose {
+            let options = Options {
+                name: recipe.name.clone(),
+                profiles: recipe.profiles.clone(),
+                env_files: recipe.env_files.iter().filter_map(inside).collect(),
+                ..self.options(files)
+            };
+            options.outline(&self.caller.app, self.may_be_published()).ok()?
+        } else {
+            Conversion::read(self.root, files.first()?, recipe.name.as_deref()).ok()?.outline()
+        };
+        self.complete(&mut outline, None);
+
+        // A file elsewhere, or one of tools, is deployed beside the source and not in its place.
+        let name = &self.caller.app;
+        let has_own_name = outline.project.as_ref() == Some(name) || outline.apps.contains(name);
+        let is_at_top = recipe.files.first().is_none_or(|file| !file.contains('/'));
+        let is_all_there_is = match self.plain().map(|way| way.kind) {
+            None => true,
+            Some(Kind::Compose { .. }) => has_own_name,
+            Some(_) => false,
+        };
+        outline.runs_source = outline.services.iter().any(|service| service.is_plain)
+            || ((has_own_name || is_at_top) && (outline.runs_source || is_all_there_is));
+        Some(outline)
+    }
+
+    /// The recipe that builds only the main service of a project.
+    pub fn main_build(&self, recipe: &Recipe) -> Option<Recipe> {
+        let outline = self.read_recipe(recipe)?;
+        let build = outline.main()?.build.as_ref()?;
+        let relative = |path: &Path| Some(path.strip_prefix(self.root).ok()?.to_string_lossy().into_owned());
+        let directory = relative(&build.context)?;
+        Some(Recipe {
+            context: if directory.is_empty() { directory } else { format!("{directory}/") },
+            dockerfile: Some(relative(build.dockerfile.as_ref()?)?),
+            target: build.target.clone(),
+            ..Recipe::default()
+        })
+    }
+
+    /// Reads a release's `choice`. That of 0.8 is `NAME:FILE`, and the file has the rest.
+    pub fn read_record(&self, text: &str) -> Option<Record> {
+        if text.starts_with('{') {
+            return Record::decode(text);
+        }
+        let (name, file) = text.split_once(':')?;
+        let way = self.read(file);
+        let has_several_apps = matches!(way.kind, Kind::Platform { .. }) && way.outline.apps.len() > 1;
+        Some(Record { name: name.to_owned(), recipe: way.recipe(), has_several_apps, ..Record::default() })
+    }
+
     /// Has the order of precedence that a deploy has.
-    fn plain(&self) -> Option<Way> {
+    pub fn plain(&self) -> Option<Way> {
         if let Some(name) = find_dockerfile(self.root) {
             return Some(self.read(name));
         }
@@ -142,7 +228,7 @@ impl Survey<'_> {
             return Ok(self.dockerfile(&Dockerfile::parse(path, &text)));
         }
         if foreign::is_foreign(path) {
-            let read = foreign::read(path, &text, find_dockerfile(self.root));
+            let read = foreign::read(path, &text, self.root);
             let (outline, dockerfile) = read.map_err(|error| error.to_string())?;
             return Ok((Kind::Foreign { dockerfile }, outline));
         }
@@ -155,24 +241,27 @@ impl Survey<'_> {
 
     fn dockerfile(&self, file: &Dockerfile) -> (Kind, Outline) {
         let context = file.context(self.source).to_owned();
-        let build = Build { context: self.root.join(&context), dockerfile: self.root.join(&file.path) };
+        let dockerfile = Some(self.root.join(&file.path));
+        let build = Some(Build { context: self.root.join(&context), dockerfile, target: None });
         let base = file.base_image().rsplit('/').next().unwrap_or_default();
         let outline = Outline {
             apps: vec![self.caller.app_in(&context)],
             is_for_development: file.path.contains('/') && compose::is_backing(base),
-            builds: vec![build],
+            copies_source: context.is_empty() && file.copies_from_other_directories(),
+            services: vec![Service { is_own: true, build, ..Service::default() }],
             ..Outline::default()
         };
         (Kind::Dockerfile { context }, outline)
     }
 
-    /// One app gets the name that a plain deploy would give it, by which other commands find it.
+    /// One app gets the name that a plain deploy would give it, by which other commands find it. The app of a file for
+    /// staging keeps its own.
     fn platform(&self, path: &str) -> Result<(Kind, Outline), String> {
         let read = |name: Option<&str>| {
             Conversion::read(self.root, &self.root.join(path), name).map_err(|error| error.to_string())
         };
         let own_name = self.caller.app_in(if self.is_in_subproject(path) { split(path).0 } else { "" });
-        let mut name = Some(own_name);
+        let mut name = (self.caller.is_server || !is_for_development(path)).then_some(own_name);
         let mut conversion = read(name.as_deref())?;
         let has_several_apps = conversion.deployment.apps.len() > 1;
         if has_several_apps && !self.caller.is_named {
@@ -194,9 +283,9 @@ impl Survey<'_> {
     fn compose_project(&self, path: &str) -> Result<(Kind, Outline), String> {
         let (directory, _) = split(path);
         // Compose would name the project after a directory such as `docker`.
-        let project = (self.caller.is_named || !directory.is_empty())
+        let project = (self.caller.is_named || !directory.is_empty() || is_for_development(path))
             .then(|| self.caller.app_in(if self.is_in_subproject(path) { directory } else { "" }));
-        let may_be_published = !languages::recognizes(self.root) || self.source.paths().any(is_dockerfile);
+        let may_be_published = self.may_be_published();
         let read = |base: Option<String>| {
             let files = base.as_deref().into_iter().chain([path]).map(|file| self.root.join(file)).collect();
             let options = Options { name: project.clone(), ..self.options(files) };
@@ -217,18 +306,59 @@ impl Survey<'_> {
         Options { files, dir: self.root.to_owned(), ..self.compose.clone() }
     }
 
-    /// Adds the `VOLUME`s of a Dockerfile, and refuses one that cannot be built from a clone.
-    fn add_build(&self, outline: &mut Outline, build: &Build) {
-        let Ok(text) = self.text(&build.dockerfile) else { return };
-        let file = Dockerfile::parse("", &text);
-        outline.volumes.extend(file.volumes().iter().map(|path| Volume::new(path, true)));
+    /// Whether a project that builds nothing may run the source's image under any name.
+    fn may_be_published(&self) -> bool {
+        !languages::recognizes(self.root) || self.source.paths().any(is_dockerfile)
+    }
 
-        let Ok(context) = confine(self.root, &build.context) else { return };
-        if let Some(missing) = file.missing_files(&context).iter().find(|it| it.is_required) {
-            outline
-                .refusal
-                .get_or_insert(format!("its build copies {}, which the source lacks", missing.path));
+    /// Compares the services with the plain way, and lists their volumes. `dockerfile` is set if the way is only that.
+    fn complete(&self, outline: &mut Outline, dockerfile: Option<&str>) {
+        let top = find_dockerfile(self.root).and_then(|name| confine(self.root, name).ok());
+        for service in &mut outline.services {
+            let Some(build) = &mut service.build else { continue };
+            build.dockerfile = build.dockerfile.as_ref().and_then(|file| confine(self.root, file).ok());
+            build.context = confine(self.root, &build.context).unwrap_or_else(|_| build.context.clone());
+            service.is_plain = match (dockerfile, &top) {
+                // `Dockerfile.prod` is a variant of the top directory's build.
+                (Some(path), _) => !path.contains('/') || (top.is_some() && build.dockerfile == top),
+                (None, Some(_)) => build.dockerfile == top,
+                (None, None) => build.context == self.root,
+            };
         }
+
+        let has_plain = outline.services.iter().any(|service| service.is_plain);
+        for service in &mut outline.services {
+            if service.is_own || service.is_plain {
+                let refusal = self.add_dockerfile(service);
+                outline.refusal = outline.refusal.take().or(refusal);
+            }
+            if has_plain {
+                service.is_own = service.is_plain;
+            }
+
+            let volume = |path: &String| Volume {
+                path: path.trim_end_matches('/').to_owned(),
+                is_own: service.is_own,
+                is_plain: service.is_plain,
+            };
+            outline.volumes.extend(service.paths.iter().map(volume));
+        }
+
+        let mut seen = BTreeSet::new();
+        outline.volumes.sort_by_key(|volume| !volume.is_own);
+        outline.volumes.retain(|volume| seen.insert(volume.path.clone()));
+    }
+
+    /// Adds the `VOLUME`s of the service's Dockerfile. Returns the reason if that cannot be built from a clone.
+    fn add_dockerfile(&self, service: &mut Service) -> Option<String> {
+        // The outline of a Dockerfile is that of its last stage.
+        let build = service.build.as_ref().filter(|build| build.target.is_none())?;
+        let file = Dockerfile::parse("", &self.text(build.dockerfile.as_ref()?).ok()?);
+        service.paths.extend(file.volumes());
+
+        let context = confine(self.root, &build.context).ok()?;
+        let missing = file.missing_files(&context).into_iter().find(|it| it.is_required)?;
+        Some(format!("its build copies {}, which the source lacks", missing.path))
     }
 
     /// The content of a regular file that lies in the source.
@@ -266,7 +396,7 @@ fn default_compose_file(directory: &str, source: &Listing<'_>) -> Option<String>
 }
 
 /// Whether a path, or the name of a build's stage, is that of something for developers.
-pub(crate) fn is_for_development(path: &str) -> bool {
+pub fn is_for_development(path: &str) -> bool {
     // A Dockerfile there builds a package, as one in `rpm` does.
     let path = path.to_lowercase().replace("packaging/debian/", "deb/");
     path.split(['/', '.', '-', '_']).any(|word| DEVELOPMENT_WORDS.split_whitespace().any(|it| it == word))

@@ -12,6 +12,10 @@ const RENDER: (&str, &str) =
     ("render.yaml", "services: [{ type: web, name: a, runtime: node, startCommand: b }]");
 
 pub(crate) fn find_for(caller: &Caller, files: &[(&str, &str)]) -> Ways {
+    with_survey(caller, files, Ways::find)
+}
+
+fn with_survey<T>(caller: &Caller, files: &[(&str, &str)], read: impl FnOnce(&Survey<'_>) -> T) -> T {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().canonicalize().unwrap().join("shop");
     std::fs::create_dir(&root).unwrap();
@@ -25,7 +29,7 @@ pub(crate) fn find_for(caller: &Caller, files: &[(&str, &str)]) -> Ways {
 
     let source = Listing::of_directory_without(&root, is_skipped);
     let compose = Options { root: Some(root.clone()), ..Options::default() };
-    Ways::find(&Survey { root: &root, source: &source, caller, compose })
+    read(&Survey { root: &root, source: &source, caller, compose })
 }
 
 fn shop() -> Caller {
@@ -35,9 +39,9 @@ fn shop() -> Caller {
 /// The decisions for a script and for a person.
 fn decide(files: &[(&str, &str)]) -> [String; 2] {
     let ways = find_for(&shop(), files);
-    [false, true].map(|can_ask| match ways.decide(can_ask, |_| true) {
-        Decision::Apply(way) => way.file.clone(),
-        other => format!("{other:?}"),
+    [false, true].map(|can_ask| match ways.own_file() {
+        Some(way) => way.file.clone(),
+        None => format!("{:?}", ways.decide(can_ask)),
     })
 }
 
@@ -62,22 +66,98 @@ fn the_only_deployment_file_is_applied() {
 }
 
 #[test]
-fn a_script_is_refused_only_if_a_plain_build_loses_data() {
-    let without_data = compose("build: .");
-    let with_data = compose("build: ., volumes: ['./files:/srv/files']");
+fn a_dockerfile_and_the_one_file_that_builds_it_are_one_way() {
+    let built = compose("build: ., volumes: ['./files:/srv/files']");
+    let staged = compose("build: { context: ., target: live }");
+    let nested = compose("build: { context: ., dockerfile: docker/Dockerfile }");
+    let published = compose("image: acme/shop");
+    let overlay = "services: { web: { restart: always } }";
+    for (files, expected) in [
+        (vec![DOCKERFILE, FLY], "fly.toml"),
+        (
+            vec![DOCKERFILE, FLY, ("compose.yaml", published.as_str()), ("app.json", r#"{"env": {}}"#)],
+            "fly.toml",
+        ),
+        (vec![DOCKERFILE, ("compose.yaml", built.as_str()), ("Dockerfile.alpine", "FROM a")], "compose.yaml"),
+        (vec![DOCKERFILE, ("compose.yaml", staged.as_str())], "compose.yaml"),
+        (
+            vec![DOCKERFILE, ("compose.yaml", built.as_str()), ("compose.prod.yaml", overlay)],
+            "compose.prod.yaml",
+        ),
+        (
+            vec![NODE, ("docker/Dockerfile", "FROM a\nCOPY . ."), ("compose.yaml", nested.as_str())],
+            "compose.yaml",
+        ),
+    ] {
+        assert_eq!(decide(&files), [expected, expected], "{files:?}");
+    }
+}
+
+#[test]
+fn a_script_is_refused_only_for_a_mount_of_the_service_that_the_plain_build_replaces() {
+    let with_proxy = |keys: &str| {
+        format!(
+            "services:\n  web: {{ {keys} }}\n  proxy: {{ image: nginx, ports: ['80:80'], volumes: ['./c:/certs'] }}"
+        )
+    };
+    let without_data = with_proxy("build: .");
+    let with_data = with_proxy("build: ., volumes: ['./files:/srv/files']");
+    let published = with_proxy("image: acme/shop, volumes: ['./files:/srv/files']");
+    let host_data = compose("build: ., volumes: ['/srv/files:/srv/files']");
+    let host_settings = compose("build: ., volumes: ['/etc/shop:/etc/shop']");
+    let built = compose("build: .");
     for (files, expected) in [
         (vec![NODE, FLY, RENDER], "Refuse"),
-        (vec![DOCKERFILE, FLY], "Refuse"),
-        (vec![("Dockerfile", "FROM base\nVOLUME /data"), FLY], "Plain"),
-        (vec![("Dockerfile", "FROM base\nVOLUME /other"), FLY], "Refuse"),
+        (vec![DOCKERFILE, FLY, ("compose.yaml", built.as_str())], "Refuse"),
+        (vec![("Dockerfile", "FROM base\nVOLUME /data"), FLY, ("compose.yaml", built.as_str())], "Plain"),
+        (vec![("Dockerfile", "FROM base\nVOLUME /other"), FLY, ("compose.yaml", built.as_str())], "Refuse"),
         (vec![DOCKERFILE, ("compose.yaml", with_data.as_str())], "Refuse"),
         (vec![DOCKERFILE, ("compose.yaml", without_data.as_str())], "Plain"),
-        (vec![NODE, ("scripts/Dockerfile", "FROM base\nVOLUME /notes")], "Refuse"),
-        (vec![NODE, ("tools/Dockerfile", "FROM base\nVOLUME /tmp")], "Plain"),
+        (vec![DOCKERFILE, ("compose.yaml", published.as_str())], "Plain"),
+        (vec![DOCKERFILE, ("compose.yaml", host_data.as_str())], "Refuse"),
+        (vec![DOCKERFILE, ("compose.yaml", host_settings.as_str())], "Plain"),
+        (vec![DOCKERFILE, ("Dockerfile.prod", "FROM base\nVOLUME /notes")], "Refuse"),
+        (vec![NODE, ("scripts/Dockerfile", "FROM base\nVOLUME /notes")], "Plain"),
         (vec![DOCKERFILE, ("config/deploy.yml", "volumes: ['a:/rails/storage']")], "Refuse"),
     ] {
         assert_eq!(decide(&files), [expected, "Ask"], "{files:?}");
     }
+}
+
+#[test]
+fn a_side_container_is_never_offered_as_the_app() {
+    let browser =
+        "services: { web: { build: . }, pdf: { build: { context: ., dockerfile: Dockerfile.pdf } } }";
+    let files = [
+        DOCKERFILE,
+        ("Dockerfile.pdf", "FROM chrome\nCOPY . .\nVOLUME /profile"),
+        ("docker/nginx/Dockerfile", "FROM a\nVOLUME /etc/nginx/certs"),
+        ("compose.dev.yaml", browser),
+    ];
+    assert_eq!(decide(&files), ["Plain", "Plain"]);
+    assert_eq!(choices(&shop(), &files).len(), 1);
+}
+
+#[test]
+fn a_file_of_tools_does_not_stand_for_the_source() {
+    let runs_source = |path: &str, text: &str| {
+        let recipe = Recipe { is_compose: true, files: vec![path.to_owned()], ..Recipe::default() };
+        with_survey(&shop(), &[DOCKERFILE, (path, text)], |survey| {
+            survey.read_recipe(&recipe).unwrap().runs_source
+        })
+    };
+    assert!(runs_source("compose.yaml", &compose("image: acme/shop")));
+    assert!(runs_source("ops/compose.yaml", &compose("build: ..")));
+    assert!(!runs_source("compose.yaml", "services: { pdf: { image: gotenberg } }"));
+    assert!(!runs_source("monitoring/compose.yaml", &compose("image: acme/charts")));
+}
+
+#[test]
+fn the_record_of_0_8_names_only_a_file() {
+    let files = [("api/go.mod", ""), ("api/Dockerfile.prod", "FROM a\nCOPY . .")];
+    let record =
+        with_survey(&shop(), &files, |survey| survey.read_record("shop:api/Dockerfile.prod")).unwrap();
+    assert_eq!(record.recipe.to_string(), "api/Dockerfile.prod with the context api/");
 }
 
 #[test]

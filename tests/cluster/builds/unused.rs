@@ -36,6 +36,8 @@ fn a_script_that_would_lose_data_is_refused_with_ways_that_work() {
             "services: { web: { build: ., ports: ['127.0.0.1:8000:8080'], volumes: ['./db:/srv/db'] } }",
         );
         project.write("db/empty.db", "seed");
+        // The services of the Compose file would not get it, so that file is no default.
+        project.ok("config set COLOR=red -a shop");
 
         let refusal = project.expect("deploy --yes", 1);
         assert!(refusal.contains("compose.yaml keeps /srv/db"), "{refusal}");
@@ -48,9 +50,59 @@ fn a_script_that_would_lose_data_is_refused_with_ways_that_work() {
         project.ok(&format!("{} --tls off", command.replace("HOST", "shop.test")));
         assert!(project.ok("status shop-web").contains("http://shop.test"));
 
-        project.ok(commands[1]);
+        assert!(project.expect(commands[1], 1).contains("--accept second-app:shop"));
+        project.ok(&format!("{} --accept second-app:shop", commands[1]));
         assert!(project.ok("deploy").contains("warning: compose.yaml is not used"));
         assert!(project.ok("releases shop").contains("compose.yaml is not used"));
+    });
+}
+
+#[test]
+fn a_named_way_is_repeated_and_another_one_keeps_its_data() {
+    on_own_network(|| {
+        let project = Project::new();
+        let exec = |script: &str| project.node.ok(&["exec", "-a", "shop", "--", "sh", "-c", script]);
+        let production = |round: &str| format!("{IMAGE}\nVOLUME /data\nENV ROUND={round}");
+        project.write("Dockerfile", "FROM missing");
+        project.write("Dockerfile.prod", production("one"));
+        project.ok("deploy --dockerfile Dockerfile.prod");
+        exec("echo saved >/data/record");
+
+        project.write("Dockerfile.prod", production("two"));
+        assert!(project.ok("deploy").contains("using Dockerfile.prod, as the last deploy did"));
+        assert_eq!(exec("echo $ROUND"), "two\n");
+        project.shell("mv Dockerfile.prod Dockerfile");
+        assert!(project.expect("deploy", 1).contains("the source has no Dockerfile.prod"));
+
+        project.write("fly.toml", FLY.replace("image = 'served'", "dockerfile = 'Dockerfile'"));
+        assert!(project.expect("deploy -f fly.toml", 1).contains("--accept second-app:elsewhere"));
+        let moved = project.ok("deploy -f fly.toml -a shop");
+        assert!(moved.contains("changes the way from Dockerfile.prod to fly.toml"), "{moved}");
+        assert!(project.ok("deploy").contains("is the existing volume anon-data"));
+        assert_eq!(exec("cat /data/record"), "saved\n");
+    });
+}
+
+#[test]
+fn a_compose_file_that_builds_the_dockerfile_runs_under_the_directorys_name() {
+    on_own_network(|| {
+        let project = Project::new();
+        let exec = |script: &str| project.node.ok(&["exec", "-a", "shop", "--", "sh", "-c", script]);
+        let compose = |volume: &str| {
+            let web = format!("build: ., ports: ['80:8080'], volumes: ['{volume}:/data']");
+            format!("services: {{ web: {{ {web} }} }}\nvolumes: {{ {volume}: }}")
+        };
+        project.write("Dockerfile", format!("{IMAGE}\nWORKDIR /app\nCOPY index.html .\nVOLUME /app"));
+        project.write("index.html", "one");
+        project.write("compose.yaml", compose("files"));
+        assert!(project.ok("deploy").contains("using the file that builds the Dockerfile: compose.yaml"));
+        exec("echo saved >/data/record");
+
+        project.write("index.html", "two");
+        project.write("compose.prod.yaml", compose("uploads"));
+        project.ok("deploy -f compose.prod.yaml");
+        assert!(project.ok("deploy").contains("using compose.prod.yaml, as the last deploy did"));
+        assert_eq!(exec("cat /data/record /app/index.html"), "saved\ntwo");
     });
 }
 

@@ -16,6 +16,8 @@ use std::sync::Arc;
 /// Every retained release has a copy.
 const WARNINGS_MAX: usize = 20;
 const TEXT_CHARS_MAX: usize = 500;
+/// Enough for dozens of files, buildpacks and volumes.
+const CHOICE_CHARS_MAX: usize = 8000;
 
 /// The origin of a deploy's spec.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -162,7 +164,7 @@ pub(crate) fn read_source(given: &v1::AppSource, build: String) -> Source {
         reference: shortened(&given.reference),
         directory: shortened(&given.directory),
         commit_subject: shortened(&given.commit_subject.replace(char::is_control, " ")),
-        choice: shortened(&given.choice),
+        choice: given.choice.chars().take(CHOICE_CHARS_MAX).collect(),
         build,
         warnings: given.warnings.iter().take(WARNINGS_MAX).map(|text| shortened(text)).collect(),
     }

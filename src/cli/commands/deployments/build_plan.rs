@@ -6,11 +6,12 @@ use super::deploy_source::{Source, find, select_environment};
 use super::unused::Report;
 use crate::commands::images::build::Project;
 use crate::commands::projects::ComposeOptions;
-use crate::failure::Failure;
 use crate::output::Out;
 use nodectl_project::build_plan::Summary;
+use nodectl_project::compose::Options;
 use nodectl_project::unused::Unused;
 use serde::Serialize;
+use std::path::Path;
 
 /// The `-o json` output.
 #[derive(Serialize)]
@@ -25,14 +26,11 @@ pub(super) async fn show(
     mut args: SourceArguments,
     compose: &ComposeOptions,
 ) -> anyhow::Result<()> {
-    if compose.find(&args, false)?.is_some() {
-        if let Some((_, file)) = args.choice.split_once(':') {
-            let summary = Summary { method: "compose", from: Some(file.to_owned()), ..Summary::default() };
-            return print(out, &[], summary, Report::default());
-        }
-        return Err(Failure::usage("--no-build is for one app, and this is a Compose project")
-            .hint("run `nodectl plan` without it")
-            .into());
+    if let Some(options) = compose.find(&args, compose.has_flag())? {
+        let file = options.files.last().cloned().or_else(|| Options::default_file(&options.dir));
+        let dir = args.dir.as_deref().unwrap_or(Path::new("."));
+        let from = file.map(|file| file.strip_prefix(dir).unwrap_or(&file).display().to_string());
+        return print(out, &[], Summary { method: "compose", from, ..Summary::default() }, Report::default());
     }
 
     let mut notes = Vec::new();

@@ -26,6 +26,14 @@ pub fn show_needed(out: &Out, plan: &PlanReply, answers: &Answers) {
     }
 }
 
+/// Prints a finding that precedes every plan, and returns it as a plan to confirm.
+pub fn announce(finding: &Finding) -> PlanReply {
+    crate::confirm::warn(&[finding.sentence()]);
+    let mut plan = PlanReply { app: finding.subject.clone(), ..PlanReply::default() };
+    plan.set_findings(std::slice::from_ref(finding));
+    plan
+}
+
 fn purposes(findings: &[Finding]) -> String {
     plain(&Vec::from_iter(findings.iter().filter_map(Finding::consent_purpose)).join(" and "))
 }

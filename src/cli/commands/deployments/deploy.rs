@@ -74,12 +74,11 @@ pub struct SourceArguments {
     /// The manifest, if `file` is that of another platform.
     #[arg(skip)]
     pub converted: Option<platforms::deploy::Converted>,
-    /// The way to deploy is settled, so `choice.rs` offers no other.
+    /// The way to deploy is settled, so `choice` offers no other.
     #[arg(skip)]
     pub is_chosen: bool,
-    /// The choice for the release to remember; see [`v1::AppSource::choice`].
     #[arg(skip)]
-    pub choice: String,
+    pub way: Box<choice::Chosen>,
     /// Set if the app is planned by itself before its build; see [`nodectl_driver::Preflight`].
     #[arg(skip)]
     pub answers: Option<Box<Answers>>,
@@ -214,8 +213,12 @@ pub async fn run(
     }
     let _checkout = check_out(&mut args.what)?;
     let mode = if crate::confirm::is_interactive(&out) && !args.yes { Mode::Person } else { Mode::Script };
-    args.what.is_chosen |= args.remove_orphans;
-    Box::pin(choice::choose(&mut args.what, &mut args.compose, mode, Some(&client), &out)).await?;
+    args.compose.removes_orphans = args.remove_orphans;
+    let second_app =
+        Box::pin(choice::choose(&mut args.what, &mut args.compose, mode, Some(&client), &out)).await?;
+    if let Some(finding) = second_app {
+        args.driver(&client, &out).confirm_all(&[&super::consent::announce(&finding)])?;
+    }
     if !args.compose.has_flag()
         && !args.remove_orphans
         && let Some(source) = platforms::deploy::Source::find(&args.what, &out)?

@@ -17,6 +17,7 @@ use crate::output::{Out, warning_in};
 use nodectl_driver::Answers;
 use nodectl_model::manifest::parse;
 use nodectl_project::label::some_of;
+use nodectl_project::ways::Record;
 use nodectl_proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource, TagPolicy};
 use std::path::{Path, PathBuf};
 use tokio_stream::StreamExt;
@@ -44,6 +45,7 @@ pub(super) async fn request_with_report(
 ) -> anyhow::Result<DeployRequest> {
     let args = &mut args.clone();
     let _checkout = check_out(args)?;
+    notes.append(&mut args.way.notes);
 
     let source = match find(args, notes) {
         found @ (Ok(Source::Site { .. }) | Err(_)) => {
@@ -203,7 +205,7 @@ async fn prepare(
     message.checkout = Some(v1::AppSource {
         warnings: args.checkout.warnings.iter().cloned().chain(of_upload).collect(),
         commit_subject: commit_subject.unwrap_or_default(),
-        choice: args.choice.clone(),
+        choice: args.way.record.as_ref().map(Record::encode).unwrap_or_default(),
         ..v1::AppSource::clone(&args.checkout)
     });
 

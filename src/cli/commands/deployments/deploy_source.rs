@@ -28,14 +28,17 @@ pub struct Cloned {
     pub root: PathBuf,
     /// The flags that clone it again, without credentials.
     pub flags: Vec<String>,
+    /// The URL, unless the deploy has flags that its app will not remember.
+    pub repeatable_url: Option<String>,
 }
 
 /// Clones `--repo`, once, and points the arguments at the clone.
 pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Checkout>> {
+    // A redeploy would lack these flags, and so deploy something else.
+    let is_repeatable = args.environment.is_none() && !args.build.has_inputs();
     if let Some(url) = &args.build.repo {
-        // A redeploy would lack these flags, and so deploy something else.
-        let is_repeatable = args.file.is_empty() && args.environment.is_none() && !args.build.changes_image();
-        if is_repeatable {
+        // `choice` adds the URL once it has recorded a way that the flags name.
+        if is_repeatable && args.file.is_empty() && !args.build.selects_method() {
             args.checkout.url.clone_from(url);
         }
         args.checkout.reference = args.build.reference.clone().unwrap_or_default();
@@ -46,11 +49,12 @@ pub(crate) fn check_out(args: &mut SourceArguments) -> anyhow::Result<Option<Che
         for file in &mut args.file {
             *file = nodectl_project::source::confine(&checkout.root, &file)?;
         }
+        let repeatable_url = is_repeatable.then(|| url.clone());
         // The user of an SSH URL is no secret, and is needed.
         let url = if url.starts_with("ssh://") { url.clone() } else { public_name(url) };
         let mut flags = vec!["--repo".to_owned(), url];
         flags.extend(args.build.reference.iter().map(|reference| format!("--ref={reference}")));
-        args.cloned = Some(Cloned { root: checkout.root.clone(), flags });
+        args.cloned = Some(Cloned { root: checkout.root.clone(), flags, repeatable_url });
         args.checkout.warnings.extend(checkout.warning.clone());
     }
 

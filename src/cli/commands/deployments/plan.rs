@@ -105,11 +105,14 @@ pub async fn run(mut args: PlanArguments, client: Client) -> anyhow::Result<()> 
 
     let _checkout = super::deploy_source::check_out(&mut args.what)?;
     let remove_orphans = args.of_deploy.as_ref().is_some_and(|flags| flags.remove_orphans);
-    args.what.is_chosen |= remove_orphans;
+    args.compose.removes_orphans = remove_orphans;
     let cluster = (!args.no_build).then_some(&client);
     let mode =
         if crate::confirm::is_interactive(&out) && !args.no_build { Mode::Person } else { Mode::Script };
-    Box::pin(choice::choose(&mut args.what, &mut args.compose, mode, cluster, &out)).await?;
+    let second_app = Box::pin(choice::choose(&mut args.what, &mut args.compose, mode, cluster, &out)).await?;
+    if let Some(finding) = second_app {
+        consent::show_needed(&out, &consent::announce(&finding), &args.answers());
+    }
     if let Some(source) = platforms::deploy::Source::find(&args.what, &out)? {
         if !args.no_build {
             source.check_plannable(&client).await?;

@@ -1,11 +1,13 @@
 //! `nodectl preview`: temporary copies of an app, from a pull request or a directory.
 
+use super::choice::Chosen;
 use super::deploy::{self, DeployArguments, SourceArguments};
-use super::deploy_source::{DirectoryKind, default_dir, infer_kind};
+use super::deploy_source::{default_dir, infer_kind};
 use super::repo::{
     FORGE_WITHIN, ListArguments, PreviewArguments, optional, short_commit, show_message, status_cell,
 };
 use crate::client::{Client, request, request_within};
+use crate::commands::projects::manage;
 use crate::failure::{Failure, from_status};
 use crate::input::read_manifest;
 use crate::output::{Cell, Out, OutputArguments, Table, plain, units};
@@ -139,10 +141,17 @@ async fn create(args: CreateArguments, client: Client) -> anyhow::Result<ExitCod
     })?;
     let dir = &args.dir.clone().unwrap_or_else(default_dir);
     let mut manifest = String::new();
-    if args.image.is_none() && infer_kind(dir, "specify a directory or --image")? == DirectoryKind::Manifest {
+    if args.image.is_none() && dir.join(MANIFEST).exists() {
         manifest = read_manifest(&dir.join(MANIFEST))?;
     }
     let app = choose_app(args.app.or_else(|| app_of(&manifest)).as_ref())?.target.app;
+
+    let apps = manage::list_apps(&client).await?.apps;
+    let status = apps.into_iter().find(|status| manage::app_of(status) == app);
+    let original = status.and_then(|status| status.source).map(|source| source.choice).unwrap_or_default();
+    if args.image.is_none() && original.is_empty() {
+        infer_kind(dir, "specify a directory or --image")?;
+    }
 
     let message =
         v1::CreatePreviewRequest { tenant: String::new(), app, name, options: Some(args.preview.into()) };
@@ -156,7 +165,7 @@ async fn create(args: CreateArguments, client: Client) -> anyhow::Result<ExitCod
         image: args.image,
         env: args.env,
         name: Some(preview.name),
-        is_chosen: true,
+        way: Box::new(Chosen { original: Some(original), ..Chosen::default() }),
         environment: environments(&manifest).into_iter().find(|name| name == ENVIRONMENT),
         ..SourceArguments::default()
     };

@@ -83,9 +83,10 @@ impl Report {
             let _ = add_current_settings(&mut deploy, client).await;
             files = find(root, &ways, &deploy);
         }
-        // A new manifest would end the app's choice of a way.
-        let can_dismiss =
-            (deploy.is_existing || deploy.has_manifest) && args.converted.is_none() && args.choice.is_empty();
+        // A new manifest would end the app's choice of a file or a context.
+        let can_dismiss = (deploy.is_existing || deploy.has_manifest)
+            && args.converted.is_none()
+            && args.way.record.is_none();
         Self { files, can_dismiss }
     }
 

@@ -189,7 +189,11 @@ async fn request_of_repository(
 ) -> anyhow::Result<v1::DeployRequest> {
     let out = Out::new(OutputArguments::default());
     let _checkout = check_out(&mut args)?;
-    choice::choose(&mut args, &mut Default::default(), Mode::OneRequest, Some(client), &out).await?;
+    let second_app =
+        choice::choose(&mut args, &mut Default::default(), Mode::OneRequest, Some(client), &out).await?;
+    if let Some(finding) = second_app {
+        anyhow::bail!("{}: use `nodectl deploy --repo URL --accept {}`", finding.sentence(), finding.id());
+    }
     if args.file.is_empty() {
         return request_of(&args, client, &out, &mut Vec::new()).await;
     }

@@ -1,7 +1,7 @@
 //! Translates, builds and plans a project against the running releases. It changes none of them.
 
 use super::step::{self, Step};
-use super::{data, manage, operation, record, report, secrets, values};
+use super::{data, manage, operation, record, report, secrets, values, way};
 use crate::client::Client;
 use crate::commands::deployments::deploy::SourceArguments;
 use crate::commands::deployments::frontend::{self, Preflight};
@@ -65,7 +65,7 @@ pub async fn run(
     let cluster = manage::list_apps(client).await?;
     let apps = &cluster.apps;
     let volumes = manage::list_volumes(client).await?;
-    let deployed = Deployed {
+    let mut deployed = Deployed {
         is_local: !client.is_far()?,
         has_memory_quota: cluster.has_memory_quota,
         ..deployed(&source.name, apps, &volumes)
@@ -81,6 +81,10 @@ pub async fn run(
         let in_use = secrets::list(client).await?.into_iter().filter(|secret| !secret.used_by.is_empty());
         source.keep_encrypted(in_use.map(|secret| secret.name));
     }
+
+    let mut what = input.what.clone();
+    way::name_main_service(&source.name, &mut what.way, &mut deployed, apps);
+    way::pair_volumes(&source, &mut what.way, &mut deployed, out)?;
 
     let mut project = source.translate(Target::Cluster(&deployed))?;
     let patches = limit_to_patches(&mut project, input.stored, &deployed, apps)?;
@@ -108,7 +112,6 @@ pub async fn run(
     }
 
     // The plan of a patch needs the outcome of its build.
-    let mut what = input.what.clone();
     if patches.is_empty() {
         what.build.preflight = Some(preflight(&project, &secrets.new, &removed, input, client, out)?);
     }
@@ -136,6 +139,7 @@ pub async fn run(
         operation::repeat_skipped(&mut steps, latest, apps);
     }
     step::repeat_one_shots(&mut steps);
+    way::store_record(&what.way, &mut steps, apps);
     if input.stored.is_some_and(|stored| stored.keeps_stopped) {
         steps.iter_mut().for_each(|step| step.skip_if_stopped(&project.name));
     }

@@ -1,7 +1,8 @@
 //! Compose projects: `deploy -f compose.yaml`, `project convert` and `project`.
 //!
 //! `check.rs` builds and plans a project with the steps of `step.rs`, and `deploy.rs` submits that plan to the leader.
-//! `planned.rs` does the same for `apply`. `values.rs` supplies the values that a checkout lacks.
+//! `planned.rs` does the same for `apply`. `values.rs` supplies the values that a checkout lacks, and `way.rs` keeps
+//! the project's way to deploy.
 //! `checkout.rs` finds the project of a commit, and `template.rs` has a server deploy one.
 
 mod backups;
@@ -21,6 +22,7 @@ pub(crate) mod secrets;
 pub(crate) mod step;
 pub(crate) mod template;
 pub(crate) mod values;
+mod way;
 
 use super::deployments::deploy::SourceArguments;
 use super::deployments::deploy_source::check_dir;
@@ -38,16 +40,19 @@ pub(crate) const HEADING: &str = "Compose options";
 pub struct ComposeOptions {
     /// Name of the project [default: the file's name key, else its directory]
     #[arg(short, long, value_name = "NAME", help_heading = HEADING)]
-    project_name: Option<String>,
+    pub(crate) project_name: Option<String>,
     /// Include the services of this profile (repeatable)
     #[arg(long, value_name = "NAME", help_heading = HEADING)]
-    profile: Vec<String>,
+    pub(crate) profile: Vec<String>,
     /// Read the Compose file's variables from this file instead of .env (repeatable)
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = HEADING)]
-    env_file: Vec<PathBuf>,
+    pub(crate) env_file: Vec<PathBuf>,
     /// Set if a server deploys a commit that may be an app or a project.
     #[arg(skip)]
     pub(crate) detects_project: bool,
+    /// The command has `--remove-orphans`.
+    #[arg(skip)]
+    pub(crate) removes_orphans: bool,
 }
 
 impl ComposeOptions {
@@ -55,8 +60,9 @@ impl ComposeOptions {
         self.project_name.is_some() || !self.profile.is_empty() || !self.env_file.is_empty()
     }
 
-    pub(crate) fn name_project(&mut self, name: Option<String>) {
-        self.project_name = name;
+    /// Whether a flag makes sense only for a project.
+    pub(crate) fn selects_project(&self) -> bool {
+        self.has_flag() || self.removes_orphans
     }
 
     /// The project that the arguments select, or `None` for one app. `--repo` must be cloned already.

@@ -6,6 +6,7 @@ use super::check::Input;
 use super::manage::app_of;
 use super::secrets::Changes;
 use crate::client::{Client, request, request_within};
+use crate::commands::deployments::choice::Chosen;
 use crate::commands::deployments::deploy::{DEPLOY_WITHIN, SourceArguments};
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_request::request_of_manifest;
@@ -224,7 +225,7 @@ impl Step {
             discard_edits: what.discard_edits,
             restore_point_timeout: what.restore_point_timeout,
             build: what.build.clone(),
-            choice: what.choice.clone(),
+            way: Box::new(Chosen { record: what.way.record.clone(), ..Chosen::default() }),
             ..Default::default()
         };
         args.build.shared = shared;

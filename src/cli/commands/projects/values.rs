@@ -41,7 +41,7 @@ pub(super) async fn load_commit(options: Options, client: &Client) -> anyhow::Re
 }
 
 /// The config set with the project's name. `None` if the caller may not read config sets.
-pub(super) async fn config_set(name: &str, client: &Client) -> anyhow::Result<Option<Variables>> {
+pub(crate) async fn config_set(name: &str, client: &Client) -> anyhow::Result<Option<Variables>> {
     let owner = Some(v1::config_key::Owner::Set(name.to_owned()));
     let key = Some(v1::ConfigKey { tenant: String::new(), owner });
     let values = match client.config().await?.show(request(v1::ShowConfigRequest { key })).await {

@@ -262,8 +262,12 @@ impl Decider<'_> {
         });
         let name_of = |key: &str| first[key].as_str().unwrap_or_default().to_owned();
         let is_renamed = is_renamed || self.has_volume(&name_of("distinct_name"));
-        let name =
-            if is_renamed { name_of("distinct_name") } else { by_target.unwrap_or_else(|| name_of("name")) };
+        let name = if is_renamed {
+            name_of("distinct_name")
+        } else {
+            let declared = by_target.unwrap_or_else(|| name_of("name"));
+            self.paired_name(&declared, mounts).unwrap_or(declared)
+        };
 
         let users: BTreeSet<String> = mounts.iter().map(|(service, _)| (*service).to_owned()).collect();
         let is_with_a_user = |name: &str| users.iter().any(|user| self.exists(&self.apps[user], name));
@@ -289,6 +293,13 @@ impl Decider<'_> {
         let is_shared = has_several_users || volume.as_deref().is_some_and(is_elsewhere);
         let is_separate = has_replicas && !is_shared;
         Store { content, volume, is_synced, is_shared, is_separate, users, holder }
+    }
+
+    /// The name under which a user of the store has had its data since an earlier way to deploy.
+    fn paired_name(&self, declared: &str, mounts: &[(&str, &Value)]) -> Option<String> {
+        let Target::Cluster(deployed) = self.target else { return None };
+        let mut keys = mounts.iter().map(|(service, _)| format!("{}/{declared}", self.apps[*service]));
+        keys.find_map(|key| deployed.volume_names.get(&key).cloned())
     }
 
     /// Whether uploaded files need a volume for what containers write. One that exists stays.

@@ -125,6 +125,18 @@ fn a_volume_of_the_image_below_uploaded_files_gets_a_volume() {
 }
 
 #[test]
+fn a_paired_volume_has_its_old_name_in_every_service_that_mounts_it() {
+    let text = "services: {a: {image: a, volumes: ['new:/data']}, b: {image: a, volumes: ['new:/in']}}";
+    let deployed = Deployed {
+        volumes: [pair("shop-a", "old")].into(),
+        volume_names: [pair("shop-a/new", "old")].into(),
+        ..Deployed::default()
+    };
+    let project = Fixture::of(&format!("{text}\nvolumes: {{new: }}")).deploy_over(&deployed);
+    assert_eq!([project.app("a").volumes(), project.app("b").volumes()], [["old:/data"], ["old:/in"]]);
+}
+
+#[test]
 fn an_optional_file_that_is_not_given_mounts_nothing() {
     let project = Fixture::of("services: {a: {image: a, volumes: ['${CA:-/dev/null}:/ca.pem:ro']}}").deploy();
     assert_eq!(project.losses(), [""; 0]);

@@ -436,7 +436,15 @@ fn proposed_spec(
     };
     let source = match patched {
         Some((given, base)) if !given.takes_image => base.spec.metadata.source.clone(),
-        _ => Some(input.source.to_record(request)),
+        _ => {
+            let mut source = input.source.to_record(request);
+            // An image by itself, and a change of a project's values, name no way to deploy the source.
+            let names_no_way = request.patch.is_some() || (from == SpecFrom::Release && !request.is_built);
+            if names_no_way && let Some(last) = base.and_then(|base| base.spec.metadata.source.as_ref()) {
+                source.choice.clone_from(&last.choice);
+            }
+            Some(source)
+        }
     };
     let is_new = state.app(app).is_none_or(|app| app.serving.is_none());
     let metadata = Metadata {

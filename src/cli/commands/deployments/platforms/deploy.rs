@@ -92,12 +92,21 @@ impl Source {
     }
 
     fn arguments_of(&self, app: &App, what: &SourceArguments) -> anyhow::Result<SourceArguments> {
+        let mut way = what.way.clone();
+        let mut text = app.text();
+        if let Some(record) = &mut way.record {
+            let declared = app.mounted();
+            record.pair_volumes(&declared, &way.volumes);
+            way.notes = record.volume_notes(&declared);
+            text = app.text_with_volumes(&record.volume_names);
+        }
+
         let converted = Converted {
             file_name: format!("{} (converted)", self.conversion.file),
-            text: app.text(),
+            text,
             dir: Path::new(".").join(&self.conversion.root).join(&app.directory).components().collect(),
         };
-        let mut what = SourceArguments { converted: Some(converted), name: None, ..what.clone() };
+        let mut what = SourceArguments { converted: Some(converted), name: None, way, ..what.clone() };
         if let Some(text) = app.dockerfile.as_ref().filter(|_| !what.build.selects_method()) {
             let path = self.scratch.path().join(format!("{}.Dockerfile", app.name));
             std::fs::write(&path, text)?;
@@ -122,6 +131,19 @@ impl Source {
         leaves_on_interrupt: bool,
     ) -> anyhow::Result<ExitCode> {
         let apps = &self.conversion.deployment.apps;
+        // A preview adds no database or secret. The server leaves out those that it may not use.
+        if args.what.way.original.is_some() {
+            let [app] = &apps[..] else {
+                return Err(Failure::new(format!(
+                    "{} has several apps, but a preview is one",
+                    self.conversion.file
+                ))
+                .into());
+            };
+            args.what = self.arguments_of(app, &args.what)?;
+            return Box::pin(deploy::deploy_one(&args, client, out, leaves_on_interrupt)).await;
+        }
+
         let mut missing = self.missing_databases(&client).await?;
         self.check_required(&args, &client).await?;
         let is_dry_run = args.server_dry_run.is_some();

@@ -73,7 +73,7 @@ pub struct BuildOptions {
     pub dockerfile: Option<PathBuf>,
     /// Build this stage of the Dockerfile [default: the last]
     #[arg(long, value_name = "STAGE", help_heading = HEADING)]
-    target: Option<String>,
+    pub target: Option<String>,
     /// Set a build argument; NAME alone copies it from this shell (repeatable)
     #[arg(long, value_name = "NAME=VALUE", help_heading = HEADING)]
     build_arg: Vec<String>,
@@ -85,10 +85,10 @@ pub struct BuildOptions {
     pub buildpack: Vec<String>,
     /// The stack or image that buildpacks run on [default: heroku/heroku:26-build]
     #[arg(long, value_name = "IMAGE", conflicts_with_all = ["dockerfile", "target"], help_heading = HEADING)]
-    stack: Option<String>,
+    pub stack: Option<String>,
     /// Build with this Cloud Native Buildpacks builder (experimental)
     #[arg(long, value_name = "IMAGE", conflicts_with_all = ["dockerfile", "target", "buildpack", "stack"], help_heading = HEADING)]
-    builder: Option<String>,
+    pub builder: Option<String>,
     /// Run every step, even if it is cached
     #[arg(long, help_heading = HEADING)]
     pub no_cache: bool,
@@ -142,12 +142,17 @@ impl BuildOptions {
         self.dockerfile.is_some() || self.target.is_some() || self.selects_buildpack()
     }
 
-    /// Whether the directory is a checkout of a commit, which may be somebody else's.
     /// Whether the image depends on a flag.
     pub(crate) fn changes_image(&self) -> bool {
-        self.selects_method() || !self.build_arg.is_empty() || !self.secret.is_empty()
+        self.selects_method() || self.has_inputs()
     }
 
+    /// Whether the build gets arguments or secrets, which an app does not remember.
+    pub(crate) fn has_inputs(&self) -> bool {
+        !self.build_arg.is_empty() || !self.secret.is_empty()
+    }
+
+    /// Whether the directory is a checkout of a commit, which may be somebody else's.
     pub(crate) fn is_commit(&self) -> bool {
         self.revision.is_some()
     }
@@ -161,7 +166,7 @@ impl BuildOptions {
         if self.revision.is_some() { Choice::CommittedSite } else { Choice::Site }
     }
 
-    fn selects_buildpack(&self) -> bool {
+    pub(crate) fn selects_buildpack(&self) -> bool {
         !self.buildpack.is_empty() || self.stack.is_some() || self.builder.is_some()
     }
 }
