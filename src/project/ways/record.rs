@@ -38,6 +38,9 @@ pub struct Record {
 pub struct Recipe {
     #[serde(skip_serializing_if = "is_default")]
     pub is_compose: bool,
+    /// The directory is served as a site, although it has a Dockerfile.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_static: bool,
     /// Empty for a project that has Compose's default files.
     #[serde(skip_serializing_if = "is_default")]
     pub files: Vec<String>,
@@ -154,6 +157,7 @@ impl fmt::Display for Recipe {
         if sources.is_empty() {
             sources.push(match self {
                 Self { is_compose: true, .. } => "the Compose file",
+                Self { is_static: true, .. } => "a static site",
                 Self { target: Some(_), .. } => "the Dockerfile",
                 _ if self.uses_buildpacks() => "buildpacks",
                 _ => "a plain build",

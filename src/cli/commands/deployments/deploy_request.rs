@@ -45,7 +45,6 @@ pub(super) async fn request_with_report(
 ) -> anyhow::Result<DeployRequest> {
     let args = &mut args.clone();
     let _checkout = check_out(args)?;
-    notes.append(&mut args.way.notes);
 
     let source = match find(args, notes) {
         found @ (Ok(Source::Site { .. }) | Err(_)) => {

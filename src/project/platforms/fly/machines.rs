@@ -36,7 +36,7 @@ pub(super) fn mounts(app: &mut App, list: &Node<'_>, groups: &[Group<'_>]) {
             app.push(&group.key("volumes"), own, &mount);
         }
 
-        mount.get("source").change("the volume starts empty; copy its data with `nodectl volume import`");
+        mount.get("source").change("a new volume starts empty; copy its data with `nodectl volume import`");
         for key in ["auto_extend_size_threshold", "auto_extend_size_increment", "auto_extend_size_limit"] {
             mount.get(key).change("a volume can grow until the node's disk is nearly full");
         }

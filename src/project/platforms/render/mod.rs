@@ -262,7 +262,7 @@ fn process(app: &mut App, resource: &Resource<'_>, start: build::Start) {
             volume["size"] = format!("{size}GB").into();
         }
         disk.get("mountPath").change(format!(
-            "the volume at {} starts empty; copy its data with `nodectl volume import`",
+            "a new volume at {} starts empty; copy its data with `nodectl volume import`",
             moved(&path)
         ));
         app.push(&key("volumes"), volume, &disk);

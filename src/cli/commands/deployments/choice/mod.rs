@@ -50,8 +50,6 @@ pub struct Chosen {
     pub main_service: Option<String>,
     /// The caller sets it for a preview: the `choice` of its original's source.
     pub original: Option<String>,
-    /// For the plan.
-    pub notes: Vec<String>,
 }
 
 /// Returns a finding that needs consent if the way would make a second app of the source. Without a client, the app
@@ -177,6 +175,7 @@ impl<'a> Chooser<'a> {
             && !self.place.has_manifest;
         let build = &what.build;
         if is_named_by_server
+            || what.is_static
             || !what.file.is_empty()
             || build.dockerfile.is_some()
             || build.selects_buildpack()
@@ -309,5 +308,5 @@ fn continues(last: &Recipe, what: &SourceArguments, compose: &ComposeOptions) ->
     if last.is_compose {
         return !has_target && std::env::var_os("COMPOSE_FILE").is_none_or(|files| files.is_empty());
     }
-    !(compose.selects_project() || (has_target && last.uses_buildpacks()))
+    !(compose.selects_project() || (has_target && (last.uses_buildpacks() || last.is_static)))
 }

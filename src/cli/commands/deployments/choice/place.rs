@@ -33,7 +33,7 @@ pub(super) struct Place {
 impl Place {
     /// `None` if an image, a manifest or a pipe is the way, or if the deploy will report a missing directory.
     pub fn find(what: &SourceArguments, compose: &ComposeOptions) -> Option<Self> {
-        if what.is_chosen || what.image.is_some() || what.is_static {
+        if what.is_chosen || what.image.is_some() {
             return None;
         }
         let base = what.cloned.as_ref().map_or(Path::new("."), |clone| clone.root.as_path());
@@ -86,6 +86,7 @@ impl Place {
         let is_compose = what.file.first().map_or(compose.has_flag(), |file| !Conversion::accepts(file));
         let mut recipe = Recipe {
             is_compose,
+            is_static: what.is_static,
             files: what.file.iter().map(|file| self.recorded_path(file)).collect(),
             profiles: compose.profile.clone(),
             env_files: compose.env_file.iter().map(|file| self.recorded_path(file)).collect(),
@@ -148,6 +149,7 @@ impl Place {
             what.dir = Some(self.dir.clone());
         }
 
+        what.is_static = recipe.is_static;
         let build = &mut what.build;
         build.dockerfile = recipe.dockerfile.as_ref().map(|file| confine(&self.dir, file)).transpose()?;
         build.target.clone_from(&recipe.target);

@@ -3,9 +3,11 @@
 use super::{Chooser, records};
 use crate::commands::deployments::deploy::SourceArguments;
 use crate::commands::projects::ComposeOptions;
+use crate::commands::projects::manage::project_of;
 use crate::confirm;
+use crate::output::plain;
 use nodectl_model::finding::{Finding, code};
-use nodectl_project::ways::{Outline, Recipe, Record, Survey};
+use nodectl_project::ways::{Outline, Recipe, Record, Survey, Way};
 
 impl Chooser<'_> {
     /// `is_own_file` tells that nobody has named the way.
@@ -18,7 +20,9 @@ impl Chooser<'_> {
     ) -> Option<Finding> {
         let records = self.records();
         let name = &self.place.caller.app;
-        let recipe = self.place.recipe(what, compose);
+        let mut recipe = self.place.recipe(what, compose);
+        // Without a Dockerfile, a site stays one by itself, and its deploys warn of the server code that they publish.
+        recipe.is_static &= self.ways.plain.as_ref().is_some_and(Way::is_dockerfile);
         let is_project_by_default = compose.removes_orphans
             || records.plain_project().is_some()
             || (compose.detects_project && records.app(name).is_none() && records.has_project(name));
@@ -38,14 +42,8 @@ impl Chooser<'_> {
         let is_meant_as_another = !self.has_own_name(&target) && records::is_for_development(&located);
         let first = if may_replace && !is_meant_as_another { self.first_app(survey, &target) } else { None };
 
-        if let Some(last) = &last
-            && self.place.admits(&last.recipe)
-            && !self.place.locate(&last.recipe).is_same_way(&located)
-        {
-            confirm::warn(&[format!(
-                "this deploy changes the way from {} to {located}, also for later ones",
-                last.recipe
-            )]);
+        if records.is_deployed(&target) && (target.runs_source || last.is_some()) {
+            self.report_change(survey, last.as_ref(), &located);
         }
         if !recipe.is_plain() {
             let mut record = self.next_record(recipe, last);
@@ -66,6 +64,26 @@ impl Chooser<'_> {
         let finding =
             Finding::warning(second, text).needing_consent(format!("deploy a second copy beside {first}"));
         Some(finding.with_code(code::SECOND_APP))
+    }
+
+    /// Says so if an existing app or project gets another way than its `last` one.
+    fn report_change(&self, survey: &Survey<'_>, last: Option<&Record>, next: &Recipe) {
+        let records = self.records();
+        let name = &self.place.caller.app;
+        // The main service of a project may be given a build of its own.
+        let is_main_service = records.app(name).and_then(project_of) == Some(name.as_str());
+        let of_project =
+            if is_main_service && !next.has_files() { records.of_project(survey, name) } else { None };
+
+        match last.or(of_project.as_ref()).map(|record| &record.recipe) {
+            Some(last) if self.place.admits(last) && !self.place.locate(last).is_same_way(next) => {
+                confirm::warn(&[format!(
+                    "this deploy changes the way from {last} to {next}, also for later ones"
+                )]);
+            }
+            None if !next.is_plain() => self.out.note(plain(&format!("later deploys will use {next} too"))),
+            _ => {}
+        }
     }
 
     /// Stands in for the outline of a build, and of files that cannot be read yet.

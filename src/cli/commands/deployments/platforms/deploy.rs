@@ -83,6 +83,11 @@ impl Source {
             out.json_line(&serde_json::json!({ "type": "conversion", "keys": conversion.deployment.keys }))?;
         }
         show_differences(&conversion, out);
+        if let Some(mut record) = what.way.record.clone() {
+            let declared: Vec<_> = conversion.deployment.apps.iter().flat_map(App::mounted).collect();
+            record.pair_volumes(&declared, &what.way.volumes);
+            record.volume_notes(&declared).iter().for_each(|note| out.note(plain(note)));
+        }
         Ok(Some(Self { conversion, scratch: tempfile::tempdir()? }))
     }
 
@@ -95,9 +100,7 @@ impl Source {
         let mut way = what.way.clone();
         let mut text = app.text();
         if let Some(record) = &mut way.record {
-            let declared = app.mounted();
-            record.pair_volumes(&declared, &way.volumes);
-            way.notes = record.volume_notes(&declared);
+            record.pair_volumes(&app.mounted(), &way.volumes);
             text = app.text_with_volumes(&record.volume_names);
         }
 
