@@ -58,6 +58,8 @@ pub struct Replaced {
 pub struct Inside {
     pub access: Access,
     pub routes: InternalRoutes,
+    /// The identity headers that other apps may not send to it.
+    pub trusted_headers: Option<Rc<BTreeSet<String>>>,
     pub slots: NamedSlots,
     tcp: HashMap<u16, Rc<Service>>,
     /// The services that have an address of their own, by its index.
@@ -158,7 +160,7 @@ impl Table {
         request: &RequestFacts<'_>,
         draw: impl Fn(&Route) -> bool,
     ) -> Result<&Rc<Route>, Problem> {
-        let first = |request: &RequestFacts<'_>| {
+        let matching = |request: &RequestFacts<'_>| {
             let accepts =
                 |route: &Route| route.is_plain || (route.matcher.check(request).is_ok() && draw(route));
             self.layout
@@ -166,16 +168,29 @@ impl Table {
                 .find(request.host, request.path, |at| accepts(&self.routes[at]))
                 .map(|at| &self.routes[at])
         };
+        let shares_target = |route: &Route, other: &routes::Rule| {
+            self.final_target(&other.to) == self.final_target(&route.service.key)
+        };
+        let first = |request: &RequestFacts<'_>| {
+            let route = matching(request)?;
+            if !route.service.has_restricted_route.get() {
+                return Some(route);
+            }
+            let guard = route.matcher.guard_of_suffix(
+                request,
+                |other| matching(other).map(|found| (found, &found.matcher.rule)),
+                |other| shares_target(route, other),
+            );
+            Some(guard.unwrap_or(route))
+        };
 
         let route = first(request).filter(|_| !is_internal(request.host));
         let route = route.ok_or_else(|| Problem::NoRule { host: request.host.to_owned() })?;
-        let shares_target =
-            |other: &routes::Rule| self.final_target(&other.to) == self.final_target(&route.service.key);
         if route.service.has_restricted_route.get()
             && route.matcher.is_ambiguous_among(
                 request,
                 |other| first(other).map(|route| &route.matcher),
-                shares_target,
+                |other| shares_target(route, other),
             )
         {
             return Err(Problem::Malformed("its path is ambiguous"));

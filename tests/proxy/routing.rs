@@ -287,3 +287,45 @@ async fn access_log_records_requests_and_always_records_failures() {
     assert_eq!((log[0]["request_id"].as_str(), log[0]["bytes"].as_u64()), (Some("mine"), Some(3)));
     proxy.end().await;
 }
+
+#[tokio::test]
+async fn restriction_covers_its_path_with_a_suffix() {
+    let routes = "{path='/admin.css', open=true}, {path='/admin', allow='192.0.2.0/24'}, \
+        {path='/v1.0/near', allow='127.0.0.0/8'}, {path='/'}";
+    let (proxy, app) = start(routes).await;
+    expect(&proxy, &[("GET a/admin.json", "", "200 OK")]).await;
+
+    let mut rules = rules(routes);
+    for rule in rules.iter_mut().filter(|rule| rule.options.restricts_access()) {
+        std::sync::Arc::make_mut(&mut rule.options).protects_page = true;
+    }
+    proxy.serve(RoutingTable { rules, ..table(2, &[("shop", &[(1, app.address)])]) }).await;
+    let cases = [
+        ("GET a/admin.json", "", "403 Forbidden"),
+        ("GET a/admin%2ejson", "", "403 Forbidden"),
+        ("GET a/admin.tar.gz", "", "403 Forbidden"),
+        ("GET a/admin.php/users", "", "403 Forbidden"),
+        ("GET a/ADMIN.json", "", "400 Bad"),
+        ("GET a/admin.css", "", "200 OK"),
+        ("GET a/administration.json", "", "200 OK"),
+        ("GET a/v1.0/near.json", "", "200 OK"),
+    ];
+    expect(&proxy, &cases).await;
+    proxy.end().await;
+}
+
+#[tokio::test]
+async fn preview_gets_tokens_but_no_password() {
+    let proxy = Proxy::start().await;
+    let app = App::start("one").await;
+    let mut rules = rules("{host='a'}");
+    std::sync::Arc::make_mut(&mut rules[0].options).hides_password = true;
+    proxy.serve(RoutingTable { rules, ..table(1, &[("shop", &[(1, app.address)])]) }).await;
+
+    for (value, is_passed) in [("basic YW5uOnNlY3JldA==", false), ("Bearer token", true)] {
+        let response = send(&proxy, "GET a/headers", &format!("authorization: {value}")).await;
+        assert!(response.contains("200 OK"), "{response}");
+        assert_eq!(response.contains(value), is_passed, "{response}");
+    }
+    proxy.end().await;
+}

@@ -172,7 +172,7 @@ fn view(state: &ClusterState, service: OutsideService) -> v1::OutsideView {
         routes: service.routes.iter().map(Route::name).collect(),
         servers: state.outside_status(&key).servers.iter().map(server).collect(),
         problems: state.outside_problems(&key),
-        warnings: exposed_routes::describe(state, &key, &service.spec()),
+        warnings: exposed_routes::describe_service(state, &key, &service.spec()),
         spec: Some(service.declaration.into()),
     }
 }

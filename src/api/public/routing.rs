@@ -191,8 +191,20 @@ fn explain(
     let owner = matchers.iter().find(|matcher| !matches!(matcher.check(&facts), Err(Mismatch::Host)));
     let owner = owner.map(|matcher| matcher.rule.to.app.tenant.clone());
     matchers.retain(|matcher| Some(&matcher.rule.to.app.tenant) == owner.as_ref());
+    let matching = |other: &RequestFacts<'_>| {
+        matchers.iter().find(|matcher| matcher.check(other).is_ok()).map(|matcher| (matcher, &matcher.rule))
+    };
+    let first = |other: &RequestFacts<'_>| {
+        let (found, _) = matching(other)?;
+        Some(found.guard_of_suffix(other, matching, |rule| rule.to == found.rule.to).unwrap_or(found))
+    };
     let mut steps = Vec::new();
-    for matcher in &matchers {
+    for listed in &matchers {
+        let verdict = listed.check(&facts);
+        let guard = verdict
+            .ok()
+            .and_then(|()| listed.guard_of_suffix(&facts, matching, |it| it.to == listed.rule.to));
+        let matcher = guard.unwrap_or(listed);
         let rule = &matcher.rule;
         let step = |matched, detail| v1::RouteStep {
             route: Some(view(&table, scope, rule)),
@@ -200,7 +212,7 @@ fn explain(
             detail,
             backends: Vec::new(),
         };
-        match matcher.check(&facts) {
+        match verdict {
             Err(Mismatch::Host) => {}
             Err(_) if !scope.shows(&rule.to.app) => {}
             Ok(()) if !scope.shows(&rule.to.app) => {
@@ -211,8 +223,6 @@ fn explain(
             }
             Err(mismatch) => steps.push(step(false, mismatch.to_string())),
             Ok(()) => {
-                let first =
-                    |other: &RequestFacts<'_>| matchers.iter().find(|matcher| matcher.check(other).is_ok());
                 let response = match matcher.is_ambiguous(&facts, first) {
                     true => {
                         Some("respond 400: the path could also mean a route with access restrictions".into())

@@ -62,8 +62,8 @@ fn every_text_field_for_viewers_says_whether_it_is_sensitive() {
 #[test]
 fn every_route_option_is_hidden_or_listed_as_visible() {
     let hidden = "ask basic_auth forward_auth headers query request_headers";
-    let visible = "access_log allow buffer_requests buffer_responses cache compress connect_timeout_ms error_html hsts https_redirect idle_timeout_ms maintenance \
-                   max_body_bytes methods open path_regex path_suffix percent protocol rate_limit redirect \
+    let visible = "access_log allow buffer_requests buffer_responses cache compress connect_timeout_ms error_html hides_password hsts https_redirect \
+                   idle_timeout_ms maintenance max_body_bytes methods open path_regex path_suffix percent protects_page protocol rate_limit redirect \
                    redirect_status response_headers retries reuse_connections rewrite sign_in sticky strip_prefix target_port timeout_ms tls trace";
 
     let options = serde_json::to_value(RouteOptions::default()).unwrap();

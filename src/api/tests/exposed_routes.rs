@@ -1,12 +1,16 @@
 //! Routes that bypass the protection of their host, or ask for a password over plain HTTP.
 
 use super::World;
+use nodectl_model::ids::NodeId;
+use nodectl_model::project::routing_table;
 use nodectl_proto::v1::{self, edits_client::EditsClient};
+use std::sync::Arc;
 use tonic::{Code, Status};
 
 const HOST: &str = "{ host = 'shop.test' }";
 const RESTRICTED: &str = "{ host = 'shop.test', allow = ['192.0.2.0/24'] }";
 const UPLOAD: &str = "{ host = 'shop.test', path = '/upload', timeout = '5m' }";
+const ADMIN: &str = "{ host = 'shop.test', path = '/admin', allow = ['192.0.2.0/24'] }";
 const PASSWORD: &str = "basic_auth = 'ann:$2y$05$abcdefghijklmnopqrstuuOQiyCxlgf/oeuTqixKmWdcYUh4Hjl0a'";
 
 fn manifest(app: &str, routes: &[&str]) -> String {
@@ -131,4 +135,82 @@ async fn password_goes_over_plain_http_only_on_request() {
     let release = state.active_release(state.apps.values().next().unwrap()).unwrap();
     let redirects: Vec<bool> = release.spec.routes.iter().map(|it| it.options.redirects_to_https()).collect();
     assert_eq!(redirects, [true, false]);
+}
+
+/// The routes of the proxies that restrict access. Those that also cover suffixes end in `.*`.
+fn restricted(world: &World) -> Vec<String> {
+    let mut rules = routing_table(&world.store.state(), NodeId(1)).rules;
+    rules.retain(|rule| rule.options.restricts_access());
+    let describe = |rule: &nodectl_model::routes::Rule| {
+        let suffix = if rule.options.protects_page { ".*" } else { "" };
+        format!("{}{}{suffix}", rule.host.as_deref().unwrap(), rule.path)
+    };
+    rules.iter().map(describe).collect()
+}
+
+/// As for the releases of version 0.8.
+fn forget_page_protection(world: &World) {
+    world.store.change(|state| {
+        for key in state.releases.keys().cloned().collect::<Vec<_>>() {
+            let spec = Arc::make_mut(&mut Arc::make_mut(state.releases.get_mut(&key).unwrap()).spec);
+            Arc::make_mut(&mut spec.metadata).protects_pages = false;
+        }
+    });
+}
+
+#[tokio::test]
+async fn second_host_is_refused_until_it_restricts_or_opens_the_page() {
+    let world = World::new().await;
+    let www = "{ host = 'www.shop.test' }";
+    let refusal = world.deploy(&manifest("shop", &[HOST, ADMIN, www])).await.unwrap_err();
+    assert_eq!(
+        refusal.message(),
+        "www.shop.test/admin is exposed, because route shop.test/admin restricts the same page: give \
+         www.shop.test/admin a route with its allow, or with `open = true`"
+    );
+
+    for line in ["allow = ['192.0.2.0/24']", "open = true"] {
+        let page = format!("{{ host = 'www.shop.test', path = '/admin', {line} }}");
+        world.deployed(&manifest("shop", &[HOST, ADMIN, www, &page])).await;
+        assert_eq!(warnings(&world, "shop").await, "");
+    }
+}
+
+#[tokio::test]
+async fn earlier_release_keeps_its_ways_around_a_restriction_until_its_next_deploy() {
+    let world = World::new().await;
+    let text = manifest("shop", &[HOST, ADMIN, "{ host = 'shop.localhost', compress = true }"]);
+    world.deployed(&text).await;
+    assert_eq!(restricted(&world), ["shop.localhost/admin.*", "shop.test/admin.*"]);
+
+    forget_page_protection(&world);
+    edit(&world, "env.A=1").await.unwrap();
+    assert_eq!(restricted(&world), ["shop.test/admin"]);
+    let named = warnings(&world, "shop").await;
+    for way in ["shop.localhost/admin is exposed", "suffixes such as shop.test/admin.json are not restricted"]
+    {
+        assert!(named.contains(way), "{named}");
+    }
+
+    world.deployed(&text).await;
+    assert_eq!(restricted(&world), ["shop.localhost/admin.*", "shop.test/admin.*"]);
+    assert_eq!(warnings(&world, "shop").await, "");
+}
+
+#[tokio::test]
+async fn environment_with_its_own_routes_drops_no_restriction_in_silence() {
+    let world = World::new().await;
+    let staging = |route: &str| {
+        let table = format!("[environment.staging]\napp = 'shop-staging'\nroute = [{route}]");
+        let text = format!("{}\n{table}", manifest("shop", &[HOST, ADMIN]));
+        let source =
+            v1::deploy_request::Source::Manifest(v1::ManifestSource { file_name: String::new(), text });
+        v1::DeployRequest { source: Some(source), environment: "staging".into(), ..Default::default() }
+    };
+
+    let refusal = world.apps().deploy(staging("{ host = 'staging.test' }")).await.unwrap_err();
+    let expected = "staging.test/admin is exposed, because production's route shop.test/admin restricts";
+    assert!(refusal.message().starts_with(expected), "{refusal}");
+
+    world.apps().deploy(staging("{ host = 'staging.test', open = true }")).await.unwrap();
 }

@@ -40,6 +40,8 @@ pub struct Metadata {
     pub requires_task_volumes: bool,
     /// Its rehearsal reaches only what the manifest grants. Set from feature level 9, if it has one.
     pub isolates_rehearsal: bool,
+    /// Its restrictions protect pages, and not only routes: see `routes::pages`. Set from feature level 9.
+    pub protects_pages: bool,
     /// Replaces `deploy.restore_point_timeout` for this release's own deploy.
     pub restore_point_timeout: Option<Duration>,
     /// The variables whose values its manifest stated; see `secret::private_values`. Set from feature level 9.

@@ -93,7 +93,7 @@ impl ClusterState {
         Some((host, tls))
     }
 
-    pub(super) fn domain_rules(&self, app: &AppKey, spec: &AppSpec) -> Vec<Rule> {
+    pub(crate) fn domain_rules(&self, app: &AppKey, spec: &AppSpec) -> Vec<Rule> {
         let Some((host, tls)) = self.domain_host(app, spec) else { return Vec::new() };
         let mut rules = implicit_rules(app, spec, &host);
         rules.iter_mut().for_each(|rule| Arc::make_mut(&mut rule.options).tls = tls);

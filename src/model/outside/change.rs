@@ -4,6 +4,7 @@ use super::{Declaration, OutsideService, RECORDS, Route, Server, guard, record_k
 use crate::ClusterState;
 use crate::app::secret::named;
 use crate::app::{AppSpec, RouteSpec};
+use crate::cluster::features::LEVEL_9;
 use crate::cluster::records::{OUTSIDE_SERVICE, OUTSIDE_STATUS};
 use crate::cluster::settings::SettingChange;
 use crate::command::Rejection;
@@ -51,7 +52,11 @@ impl ClusterState {
             Some(old) => (old.number, old.created_at_ms),
             None => (self.allot_number(key)?, self.now.unix_ms),
         };
+        // A change of the share or of the addresses closes nothing.
+        let keeps_former_routes =
+            self.declared_service(key).is_some_and(|old| old.routes == routes && !old.protects_pages);
         let service = OutsideService {
+            protects_pages: self.feature_level >= LEVEL_9 && !keeps_former_routes,
             tenant: key.tenant.clone(),
             name: key.app.clone(),
             number,

@@ -44,6 +44,9 @@ pub struct OutsideService {
     pub declaration: Declaration,
     /// Parsed once, so that `apply` does not depend on the version of the manifest parser.
     pub routes: Vec<Route>,
+    /// As for [a release](crate::app::edit::Metadata::protects_pages).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub protects_pages: bool,
 }
 
 /// A route for one host.
@@ -88,7 +91,9 @@ impl OutsideService {
 
     /// The service as an app without default hosts, for the rules about hosts and certificates.
     pub fn spec(&self) -> AppSpec {
-        spec_of(&self.routes)
+        let mut spec = spec_of(&self.routes);
+        Arc::make_mut(&mut spec.metadata).protects_pages = self.protects_pages;
+        spec
     }
 }
 

@@ -20,7 +20,7 @@ use super::internal::tcp_services;
 use super::routes::direct::DirectRules;
 use super::routes::internal::Internal;
 use super::routes::project::ProjectService;
-use super::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service};
+use super::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, pages};
 use super::state::ClusterState;
 use super::time::Timestamp;
 use routing::{in_order, rules};
@@ -293,12 +293,14 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         databases::route_by_role(state, database, &mut services, &mut internal.slots);
     }
 
-    let mut rules = rules(key, spec);
+    let routed = state.with_outside_restrictions(key, spec);
+    let mut rules = rules(key, &routed);
     for route in state.routes_not_yet_taken(app, spec) {
         rules.retain(|rule| rule.host != route.host || rule.path != route.path);
     }
-    rules.extend(state.domain_rules(key, spec));
+    rules.extend(state.domain_rules(key, &routed));
     outside::withhold_shared_rules(state, key, &mut rules);
+    pages::mark_rules(spec, &mut rules);
     Some(AppPart { rules, internal, services })
 }
 

@@ -8,7 +8,7 @@ use crate::ids::AppKey;
 use crate::outside::{Declaration, RECORDS, STATUSES, Server, guard, process};
 use crate::routes::internal::Internal;
 use crate::routes::outside::{Outside, OutsideServer};
-use crate::routes::{Rule, Service};
+use crate::routes::{Rule, Service, pages};
 use crate::state::ClusterState;
 use crate::tenant::network;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,8 +39,12 @@ pub(super) fn part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     };
     let service = Service { outside: Some(Arc::new(outside)), ..Service::default() };
 
+    let spec = declared.spec();
+    let mut rules = rules(key, &spec);
+    pages::mark_rules(&spec, &mut rules);
+
     Some(AppPart {
-        rules: rules(key, &declared.spec()),
+        rules,
         internal: Internal {
             number: declared.number,
             main: declaration.tcp_port().is_none().then(process),

@@ -38,11 +38,23 @@ fn on_demand_rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
 ///
 /// Any client can name that host, so it must not be a way around the access restrictions of the app's routes.
 pub(crate) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Rule> {
-    let is_claimed =
-        spec.routes.iter().any(|route| route.host.as_deref() == Some(host) && is_catch_all(route));
-    let Some(main) = public_process(spec).filter(|_| !is_claimed) else { return Vec::new() };
+    let Some(main) = public_process(spec) else { return Vec::new() };
+    let written = || spec.routes.iter().filter(|route| route.host.as_deref() == Some(host));
 
-    let mut rules = implicit_rules_to(key, spec, host, main);
+    let mut rules = match written().find(|route| is_catch_all(route)) {
+        None => implicit_rules_to(key, spec, host, main),
+        // The owner has a route for the whole host, and it inherits only the restricted paths below that.
+        Some(whole) if spec.metadata.protects_pages && inherits_restrictions(spec, whole, main) => {
+            let is_written = |rule: &Rule| {
+                written()
+                    .any(|route| route.path == rule.path && route.options.has_same_conditions(&rule.options))
+            };
+            let mut rules = implicit_rules_to(key, spec, host, main);
+            rules.retain(|rule| rule.options.restricts_access() && !is_written(rule));
+            rules
+        }
+        Some(_) => Vec::new(),
+    };
     for rule in rules.iter_mut().filter(|rule| rule.options.forward_auth.is_some()) {
         let route_hosts = hosts_with_same_authenticator(spec, rule);
         if let Some(auth) = &mut Arc::make_mut(&mut rule.options).forward_auth {
@@ -50,6 +62,16 @@ pub(crate) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Ru
         }
     }
     rules
+}
+
+/// A route with a restriction of its own would lose that on the inherited paths, so `exposure` judges it.
+fn inherits_restrictions(spec: &AppSpec, route: &RouteSpec, main: &ProcessName) -> bool {
+    let options = &route.options;
+    is_to_port_of(spec, route, main)
+        && !options.open
+        && !options.restricts_access()
+        && !options.changes_path()
+        && options.redirect.is_none()
 }
 
 /// The other hosts at which the rule's authenticator protects the rule's requests. An authenticator decides by host,

@@ -2,6 +2,7 @@
 
 use super::Rule;
 use super::options::ValueMatch;
+use super::pages::covers_suffixes;
 use super::path::{self, PATH_ESCAPES, QUERY_ESCAPES, Template};
 use http::HeaderMap;
 use percent_encoding::percent_encode;
@@ -11,6 +12,9 @@ use std::collections::BTreeMap;
 
 /// Bounds the memory and the time per byte that one pattern can cost every proxy.
 const MAX_COMPILED_REGEX_BYTES: usize = 128 * 1024;
+
+/// Bounds the lookups for one request. Only the dots in a route's own path can precede its suffix.
+const SUFFIX_DOTS_MAX: usize = 32;
 
 /// The parts of a request that rules look at.
 #[derive(Clone, Copy, Debug)]
@@ -110,6 +114,38 @@ impl Matcher {
         }
 
         Ok(())
+    }
+
+    /// The restricted rule that takes a request which matched this one, because the app may read `/admin.json` as a
+    /// format of `/admin`. `first` finds the caller's entry for a request, with its rule. `shares_target` tells whether
+    /// that leads to the same process as this one.
+    pub fn guard_of_suffix<'a, T>(
+        &self,
+        request: &RequestFacts<'_>,
+        first: impl Fn(&RequestFacts<'_>) -> Option<(T, &'a Rule)>,
+        shares_target: impl Fn(&Rule) -> bool,
+    ) -> Option<T> {
+        let own = &self.rule.options;
+        if (own.open && own.has_conditions()) || own.redirect.is_some() {
+            return None;
+        }
+
+        let guards = |other: &Rule, stem: &[u8]| {
+            let options = &other.options;
+            options.protects_page
+                && other.path.trim_end_matches('/').as_bytes() == stem
+                && covers_suffixes(&other.path, options)
+                && shares_target(other)
+                && options.is_bypassed_by(own)
+                && !(options.open && own.restricts_access())
+        };
+        let dots = request.path.iter().enumerate().filter(|(_, byte)| **byte == b'.').take(SUFFIX_DOTS_MAX);
+        // A route for the suffix itself is longer than the stem. Of several guards, the narrowest counts.
+        let stems = dots.map(|(at, _)| &request.path[..at]).filter(|stem| stem.len() > self.rule.path.len());
+        stems.fold(None, |found, stem| {
+            let other = first(&RequestFacts { path: stem, ..*request });
+            other.filter(|(_, rule)| guards(rule, stem)).map(|(guard, _)| guard).or(found)
+        })
     }
 
     /// Whether a request that matched this rule could reach pages that another rule protects. The app gets the

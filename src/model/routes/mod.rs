@@ -16,6 +16,7 @@ pub mod internal;
 pub mod matcher;
 pub mod options;
 pub mod outside;
+pub mod pages;
 pub mod path;
 pub mod policy;
 pub mod project;

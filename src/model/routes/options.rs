@@ -78,6 +78,10 @@ pub struct RouteOptions {
     pub forward_auth: Option<ForwardAuth>,
     /// The route is meant to have less protection than the routes whose requests it takes. Needs feature level 8.
     pub open: bool,
+    /// Only in routing tables: the route restricts access, and its release [protects pages](super::pages).
+    pub protects_page: bool,
+    /// Only in routing tables: the app does not get the password of HTTP Basic authentication.
+    pub hides_password: bool,
     pub maintenance: Option<Maintenance>,
     /// Replaces the proxy's own 502, 503 and 504 pages.
     pub error_html: Option<String>,
@@ -309,7 +313,8 @@ impl RouteOptions {
             _ => format!("{name}={value}"),
         };
 
-        self.changed_fields().into_iter().map(describe).collect()
+        let written = Self { protects_page: false, hides_password: false, ..self.clone() };
+        written.changed_fields().into_iter().map(describe).collect()
     }
 
     fn changed_fields(&self) -> serde_json::Map<String, Value> {

@@ -63,6 +63,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
             restore_point_timeout_ms: metadata.restore_point_timeout.map(millis),
             isolates_rehearsal: metadata.isolates_rehearsal,
             file_variables: metadata.file_variables.iter().cloned().collect(),
+            protects_pages: metadata.protects_pages,
             job_processes: metadata
                 .job_processes
                 .iter()
@@ -93,6 +94,7 @@ impl From<v1::ReleaseMetadata> for Metadata {
             restore_point_timeout: metadata.restore_point_timeout_ms.map(Duration::from_millis),
             isolates_rehearsal: metadata.isolates_rehearsal,
             file_variables: metadata.file_variables.into_iter().collect(),
+            protects_pages: metadata.protects_pages,
             job_processes: metadata
                 .job_processes
                 .iter()

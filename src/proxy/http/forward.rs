@@ -319,9 +319,13 @@ impl Call<'_> {
         } else {
             headers::prepare_without_forwarded(&mut parts, host, peer, protocol, id);
         }
-        if self.client.inside.is_none() {
-            forward_auth::remove_claims(self.route, &mut parts.headers);
-        }
+        let trusted_headers = match &self.client.inside {
+            None => {
+                forward_auth::remove_claims(self.route, &mut parts.headers);
+                self.route.trusted_headers.clone()
+            }
+            Some(entered) => forward_auth::remove_claims_of_app(self.worker, entered, &mut parts.headers),
+        };
         if let Some((approval, auth)) = self.approval.as_ref().zip(options.forward_auth.as_ref()) {
             approval.edit_request(auth, &mut parts.headers);
         }
@@ -334,7 +338,6 @@ impl Call<'_> {
 
         let upload = has_body.then(|| {
             let upload = Upload::new(body, Rc::clone(&service.counters), Rc::clone(&self.worker.kept_bytes));
-            let trusted_headers = self.route.trusted_headers.clone().filter(|_| self.client.inside.is_none());
             Rc::new(upload.limited_to(options.max_body_bytes).without_claims(trusted_headers))
         });
         let Parts { method, uri, headers, .. } = parts;

@@ -66,6 +66,11 @@ pub async fn check(
     Ok(())
 }
 
+/// Whether an `Authorization` header has a password. The app's own tokens use other schemes.
+pub fn is_basic(authorization: &HeaderValue) -> bool {
+    authorization.as_bytes().get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "))
+}
+
 fn credentials(authorization: &HeaderValue) -> Option<(String, Vec<u8>)> {
     let (_, encoded) = authorization
         .to_str()

@@ -8,6 +8,7 @@ use crate::http::guard::Watched;
 use crate::http::headers;
 use crate::http::host::Host;
 use crate::http::pages::Problem;
+use crate::inside::Entered;
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, UpstreamRequest, UpstreamResponse, exchange};
 use crate::upstream::{Settings, pending, sticky};
@@ -113,6 +114,26 @@ pub fn remove_claims(route: &Route, headers: &mut HeaderMap) {
     let Some(trusted) = &route.trusted_headers else { return };
     let own = || route.options().forward_auth.iter().flat_map(ForwardAuth::identity_headers);
     remove_spellings(trusted, own, headers);
+}
+
+/// As [`remove_claims`], for a request from a container. Returns the names, which its trailers may not have either.
+///
+/// An app may pass an identity on among its own processes, and a caller's `Authorization` is its own credential.
+pub fn remove_claims_of_app(
+    worker: &Worker,
+    entered: &Entered,
+    headers: &mut HeaderMap,
+) -> Option<Rc<BTreeSet<String>>> {
+    let table = worker.table()?;
+    let trusted = table.inside(entered.number)?.trusted_headers.clone()?;
+    let caller = entered.caller(&worker.callers);
+    let own = caller.and_then(|it| Some(AppKey { tenant: it.tenant.clone(), app: it.app.clone()? }));
+    if own.is_some_and(|own| table.number_of(&own) == Some(entered.number)) {
+        return None;
+    }
+
+    remove_spellings(&trusted, std::iter::empty, headers);
+    Some(trusted)
 }
 
 /// As [`remove_claims`], for trailers. `Authorization` is never valid there (RFC 9110 §6.5.1).

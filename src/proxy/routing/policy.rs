@@ -131,6 +131,9 @@ impl Route {
             parts.headers.insert(X_FORWARDED_PREFIX, prefix);
         }
 
+        if options.hides_password && parts.headers.get_all(AUTHORIZATION).iter().any(basic_auth::is_basic) {
+            parts.headers.remove(AUTHORIZATION);
+        }
         if options.trace {
             trace::start_if_missing(&mut parts.headers, random);
         }

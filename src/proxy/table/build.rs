@@ -245,7 +245,10 @@ impl<'a> Builder<'a> {
         }
         if let Some(listed) = table.internal.get(app) {
             let own_routes = routes.iter().map(|(_, route)| Rc::clone(route)).collect();
-            let inside = inside(app, listed, own_routes, &services, layout.has_tenants);
+            let mut inside = inside(app, listed, own_routes, &services, layout.has_tenants);
+            if routes.iter().any(|(_, route)| route.options().protects_page) {
+                inside.trusted_headers.clone_from(&parts.trusted_headers);
+            }
             built.inside.insert(listed.number, Rc::new(inside));
         }
         built.services.insert(app.clone(), services.into());
@@ -276,6 +279,7 @@ fn inside(
     Inside {
         access: Access::new(app, &listed.callers, has_tenants),
         routes: InternalRoutes::new(app, listed.main.clone(), routes, services),
+        trusted_headers: None,
         slots: listed.slots.clone(),
         tcp: listed.tcp.iter().filter_map(|(port, process)| Some((*port, of(process)?))).collect(),
         by_index: whole.filter_map(|(index, named)| Some((*index, of(&named.process)?))).collect(),

@@ -250,6 +250,7 @@ impl Api {
                 requires_task_volumes: spec.metadata.requires_task_volumes,
                 isolates_rehearsal: spec.metadata.isolates_rehearsal,
                 file_variables: spec.metadata.file_variables.clone(),
+                protects_pages: spec.metadata.protects_pages,
                 job_processes: spec.metadata.job_processes.clone(),
                 environment: spec.metadata.environment.clone(),
                 variables_of: keeps_instances.then(|| base.variables_of()),

@@ -8,7 +8,7 @@ mod sharing;
 
 pub use confinement::Confinement;
 
-use super::App;
+use super::{App, RouteSpec};
 use crate::ClusterState;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::manifest::{Manifest, ManifestError};
@@ -70,6 +70,8 @@ pub struct Outcome {
     pub adds_restriction: bool,
     /// There is no manifest, so `environment` is the one that the app remembers.
     pub is_remembered: bool,
+    /// The routes of the manifest's production, if the environment's table replaces them.
+    pub production_routes: Vec<RouteSpec>,
 }
 
 impl ClusterState {
@@ -106,6 +108,7 @@ impl ClusterState {
             inherited_keys,
             adds_restriction,
             is_remembered: false,
+            production_routes: manifest.variant.production_routes.clone(),
         }
     }
 
@@ -121,6 +124,18 @@ impl ClusterState {
     /// The name of the environment that an app was deployed in. Empty for none, and for an outside service.
     pub fn environment_name(&self, key: &AppKey) -> &str {
         self.app(key).and_then(|app| self.environment_of(app)).map_or("", |environment| &environment.name)
+    }
+
+    /// The routes of the running apps that an app's environment takes for its production.
+    pub fn routes_of_production(&self, app: &App) -> Vec<RouteSpec> {
+        let names = self.environment_of(app).into_iter().flat_map(|environment| &environment.production);
+        let key =
+            |name: &String| Some(AppKey { tenant: app.key.tenant.clone(), app: AppName::new(name).ok()? });
+        let apps = names.filter_map(|name| self.app(&key(name)?));
+        let releases = apps
+            .filter(|it| !is_test(self.environment_name(&it.key)))
+            .filter_map(|it| self.active_release(it));
+        releases.flat_map(|release| release.spec.routes.clone()).collect()
     }
 
     fn environment_of(&self, app: &App) -> Option<&Environment> {

@@ -7,6 +7,7 @@ use super::Manifest;
 use super::inherited::{self, Variant};
 use super::reader::{ManifestError, Reader, Section};
 use super::rollout::pipeline;
+use crate::app::environment::is_production;
 use crate::ids::AppName;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,9 +94,15 @@ pub(super) fn read(
     base.variant.apps = named.iter().map(|(name, manifest)| (name.clone(), manifest.app.clone())).collect();
     let variables = named.iter().map(|(name, manifest)| (name.clone(), manifest.spec.env.clone()));
     base.variant.variables = Arc::new(variables.chain([(String::new(), base.spec.env.clone())]).collect());
+    let production =
+        named.iter().find(|(name, _)| is_production(name)).map_or(&base, |(_, manifest)| manifest);
+    let production_routes = production.spec.routes.clone();
     for (name, manifest) in &mut named {
         let inherited = inherited::find(&reader, text, document, tables[name.as_str()]);
         manifest.variant = Variant { environment: name.clone(), inherited, ..base.variant.clone() };
+        if !is_production(name) && tables[name.as_str()].contains_key("route") {
+            manifest.variant.production_routes.clone_from(&production_routes);
+        }
     }
     Ok(Environments { base, named })
 }

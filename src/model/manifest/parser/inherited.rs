@@ -3,6 +3,7 @@
 //! `app::environment` compares them with production's.
 
 use super::reader::{ManifestError, Reader};
+use crate::app::RouteSpec;
 use crate::app::secret::database_url::database_in;
 use crate::ids::AppName;
 use std::collections::BTreeMap;
@@ -24,6 +25,8 @@ pub struct Variant {
     /// `[env]` in each environment, and under the empty name at the top level.
     pub variables: Arc<BTreeMap<String, BTreeMap<String, String>>>,
     pub inherited: Vec<Inherited>,
+    /// Production's routes, if the environment has routes of its own.
+    pub production_routes: Vec<RouteSpec>,
 }
 
 /// A top-level key that the environment's table does not repeat.

@@ -2,12 +2,16 @@
 //! and those that ask for a password over plain HTTP.
 //!
 //! [`ClusterState::route_exposures`] lists them, and [`refused`] selects those that stop a change. `overlap.rs` finds
-//! the routes whose requests another route takes, and `protection.rs` compares two routes.
+//! the routes whose requests another route takes, `hosts.rs` those that serve a restricted page at another host, and
+//! `protection.rs` compares two routes.
 
+mod hosts;
 mod overlap;
 mod protection;
 #[cfg(test)]
 mod tests;
+
+pub use hosts::dropped_restrictions;
 
 use super::Rule;
 use super::options::RouteOptions;
@@ -17,7 +21,7 @@ use crate::ids::AppKey;
 use crate::tenant::handover::is_exclusive;
 use crate::tenant::hosts::{LOCALHOST, is_under_localhost};
 use overlap::TenantRoutes;
-use protection::missing_keys;
+use protection::{access_keys, missing_keys};
 use std::fmt;
 
 /// A route that needs its owner's decision.
@@ -31,6 +35,8 @@ pub struct Exposure {
 pub enum Kind {
     /// The route takes requests from `protected`, and lacks these keys of it.
     Bypass { protected: Rule, keys: Vec<&'static str> },
+    /// The route serves at `path` the page that `protected` restricts at another host, or in production.
+    OtherHost { protected: Rule, path: String, is_production: bool },
     /// The route has `basic_auth`, and says nothing about HTTPS.
     PlainPassword,
 }
@@ -50,7 +56,12 @@ impl ClusterState {
             return Vec::new();
         }
 
-        let mut exposures = TenantRoutes::new(self, key, spec).bypasses(key, spec);
+        let routes = TenantRoutes::new(self, key, spec);
+        let mut exposures = routes.bypasses(key, spec);
+        let bypassing: Vec<Rule> = exposures.iter().map(|exposure| exposure.route.clone()).collect();
+        let at_other_hosts = hosts::unrestricted_pages(self, &routes, key, spec);
+        exposures.extend(at_other_hosts.into_iter().filter(|exposure| !bypassing.contains(&exposure.route)));
+
         let prompting =
             spec.routes.iter().filter(|route| is_exclusive(key, route) && has_plain_password(route));
         exposures.extend(prompting.map(|route| Exposure {
@@ -73,7 +84,7 @@ pub fn refused(
     occasion: Occasion,
 ) -> Vec<Exposure> {
     exposures.retain(|exposure| exposure.route.to.app == *key);
-    let is_refused = exposures.iter().any(|exposure| exposure.is_new(before))
+    let is_refused = exposures.iter().any(|exposure| exposure.is_new(before, after))
         || (occasion == Occasion::Deploy && !exposures.is_empty() && !adds_restriction(before, after));
     if is_refused { exposures } else { Vec::new() }
 }
@@ -108,13 +119,23 @@ fn same_route<'a>(
 
 impl Exposure {
     /// Whether the route serves requests with less protection than they had under `before`.
-    fn is_new(&self, before: &[RouteSpec]) -> bool {
+    fn is_new(&self, before: &[RouteSpec], after: &[RouteSpec]) -> bool {
         let Rule { host, path, options, .. } = &self.route;
+        if let Kind::OtherHost { protected, path: page, .. } = &self.kind {
+            let has_own_route = |routes: &[RouteSpec]| {
+                same_route(routes, host.as_deref(), page, &protected.options)
+                    .is_some_and(|route| route.options.restricts_access())
+            };
+            if has_own_route(before) && !has_own_route(after) {
+                return true;
+            }
+        }
+
         match (same_route(before, host.as_deref(), path, options), &self.kind) {
             (Some(old), _) => {
                 old.options.redirect.is_some() || !missing_keys(options, &old.options).is_empty()
             }
-            (None, Kind::Bypass { .. }) => true,
+            (None, Kind::Bypass { .. } | Kind::OtherHost { .. }) => true,
             // A password for a part of a running site is an added restriction.
             (None, Kind::PlainPassword) => !before.iter().any(|old| old.host == *host),
         }
@@ -140,6 +161,22 @@ impl fmt::Display for Exposure {
                     name(protected),
                     owner(protected)
                 )
+            }
+            Kind::OtherHost { protected, path, is_production } => {
+                let page = format!("{}{path}", self.route.host.as_deref().unwrap_or("*"));
+                let whose = if *is_production { "production's " } else { "" };
+                let keys = access_keys(&RouteOptions::default(), &protected.options).join(" and ");
+                write!(
+                    f,
+                    "{page} is exposed, because {whose}route {} restricts the same page: ",
+                    name(protected)
+                )?;
+
+                if protected.options.has_conditions() {
+                    write!(f, "repeat that route for this host, with its {keys} or with `open = true`")
+                } else {
+                    write!(f, "give {page} a route with its {keys}, or with `open = true`")
+                }
             }
             Kind::PlainPassword => {
                 let with_host =

@@ -10,6 +10,7 @@ use crate::project::main_process;
 use crate::project::routing::{implicit_rules, in_order, rule};
 use crate::routes::matcher::host_matches;
 use crate::routes::options::{RouteOptions, ValueMatch};
+use crate::routes::pages::covers_suffixes;
 use crate::routes::{Rule, path_matches};
 use crate::tenant::handover::is_exclusive;
 use crate::tenant::hosts::LOCALHOST;
@@ -18,9 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The routes of a tenant's apps and outside services.
 pub(super) struct TenantRoutes {
     /// In the order in which a proxy tries them.
-    rules: Vec<Rule>,
+    pub rules: Vec<Rule>,
     /// Those among them that belong to a default host, and that nobody wrote.
-    derived: BTreeSet<Rule>,
+    pub derived: BTreeSet<Rule>,
 }
 
 impl TenantRoutes {
@@ -47,10 +48,10 @@ impl TenantRoutes {
         for (&app, &spec) in &specs {
             let local_host = app.default_host(LOCALHOST);
             if hosts.contains(local_host.as_str()) {
-                derived.extend(implicit_rules(app, spec, &local_host));
+                derived.extend(implicit_rules(app, &state.with_outside_restrictions(app, spec), &local_host));
             }
             if domain.is_some_and(|domain| hosts.contains(app.default_host(domain).as_str())) {
-                derived.extend(state.domain_rules(app, spec));
+                derived.extend(state.domain_rules(app, &state.with_outside_restrictions(app, spec)));
             }
         }
 
@@ -77,6 +78,9 @@ impl TenantRoutes {
                 let mut models = self.overtaken(of_host, position, of_wider_hosts);
                 if route.host.is_none() && route.to.app == *key && !is_below_open_route(route, of_host) {
                     models.extend(self.rules.iter().filter(|model| is_way_around(route, model, spec)));
+                }
+                if route.path.contains('.') {
+                    models.extend(of_host.iter().filter(|model| is_suffix_of(route, model)));
                 }
                 models.retain(|model| route.to.app == *key || model.to.app == *key);
                 found.extend(models.into_iter().find_map(|model| bypass(route, model)));
@@ -150,12 +154,20 @@ fn is_way_around(route: &Rule, model: &Rule, spec: &AppSpec) -> bool {
         && may_overlap(route, model)
 }
 
+/// Whether `route` is for the path of `model` with a suffix, such as `/admin.json`.
+fn is_suffix_of(route: &Rule, model: &Rule) -> bool {
+    let rest = route.path.strip_prefix(model.path.trim_end_matches('/'));
+    route.to == model.to
+        && rest.is_some_and(|rest| rest.starts_with('.'))
+        && covers_suffixes(&model.path, &model.options)
+}
+
 fn is_below_open_route(route: &Rule, of_host: &[Rule]) -> bool {
     of_host.iter().any(|other| other.options.open && takes_overlap(other, route, route))
 }
 
 /// Whether `rule` matches every request that both `a` and `b` match.
-fn takes_overlap(rule: &Rule, a: &Rule, b: &Rule) -> bool {
+pub(super) fn takes_overlap(rule: &Rule, a: &Rule, b: &Rule) -> bool {
     let options = &rule.options;
     let has_conditions_of = |other: &Rule| options.has_same_conditions(&other.options);
     (path_matches(&rule.path, &a.path) || path_matches(&rule.path, &b.path))
@@ -164,7 +176,7 @@ fn takes_overlap(rule: &Rule, a: &Rule, b: &Rule) -> bool {
 }
 
 /// False only if no request to a common host can match both rules.
-fn may_overlap(a: &Rule, b: &Rule) -> bool {
+pub(super) fn may_overlap(a: &Rule, b: &Rule) -> bool {
     let (a_start, b_start) = (path_start(a), path_start(b));
     (path_matches(&a.path, &b.path) || path_matches(&b.path, &a.path))
         && (a_start.starts_with(&b_start) || b_start.starts_with(&a_start))

@@ -26,6 +26,13 @@ pub(super) fn missing_keys(route: &RouteOptions, model: &RouteOptions) -> Vec<&'
     keys.into_iter().filter(|(_, is_missing)| *is_missing).map(|(key, _)| key).collect()
 }
 
+/// [`missing_keys`] without those about HTTPS, which each host decides for itself.
+pub(super) fn access_keys(route: &RouteOptions, model: &RouteOptions) -> Vec<&'static str> {
+    let mut keys = missing_keys(route, model);
+    keys.retain(|key| !is_https_key(key));
+    keys
+}
+
 /// Whether the key is about HTTPS, and not about the clients that a route admits.
 pub(super) fn is_https_key(key: &str) -> bool {
     matches!(key, "tls" | "https_redirect")

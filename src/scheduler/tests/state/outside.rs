@@ -293,3 +293,25 @@ fn tenant_with_a_service_cannot_be_removed() {
     let removal = Action::ChangeTenant(TenantChange::Remove { tenant: key("red/old").tenant });
     assert_refused(change(world, removal), "tenant red still has outside services, such as old");
 }
+
+#[test]
+fn default_host_of_an_app_inherits_the_restrictions_of_its_outside_service() {
+    let mut world = world();
+    deploy(&mut world, "shop", "").unwrap();
+    let routes =
+        "route = [{ host = 'shop.test' }, { host = 'shop.test', path = '/admin', allow = '192.0.2.1' }]";
+    declare(&mut world, "old", Declaration { routes: routes.into(), ..legacy("shop", 0) }).unwrap();
+    let restricted = |world: &World| -> Vec<String> {
+        let mut rules = routing_table(&world.state, NodeId(1)).rules;
+        rules.retain(|rule| rule.options.restricts_access());
+        rules.iter().map(|it| format!("{}{} {}", it.host.as_deref().unwrap(), it.path, it.to.app)).collect()
+    };
+    assert_eq!(restricted(&world), ["shop.test/admin old"]);
+
+    let release = world.state.releases.get_mut(&(key("shop"), ReleaseNumber(1))).unwrap();
+    Arc::make_mut(&mut Arc::make_mut(&mut Arc::make_mut(release).spec).metadata).protects_pages = true;
+    assert_eq!(
+        restricted(&world),
+        ["shop.apps.corp.test/admin shop", "shop.localhost/admin shop", "shop.test/admin old"]
+    );
+}

@@ -150,7 +150,7 @@ fn ingress(case: &Case<'_>) -> Vec<Finding> {
 
 fn exposed(case: &Case<'_>) -> Vec<Finding> {
     let Some(spec) = case.spec() else { return Vec::new() };
-    case.warn(exposed_routes::describe(case.state, &case.app.key, spec))
+    case.warn(exposed_routes::describe_running(case.state, case.app, spec))
 }
 
 fn killed(case: &Case<'_>) -> Vec<Finding> {
