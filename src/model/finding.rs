@@ -10,6 +10,7 @@ use std::fmt::Display;
 /// The codes that are known outside their rule. A code never changes, because scripts accept findings by it.
 pub mod code {
     pub const COPIED_PASSWORD: &str = "copied-password";
+    pub const ANONYMOUS_ACCESS: &str = "anonymous-access";
     pub const DEFAULTS: &str = "defaults";
     pub const EXPOSED_ROUTE: &str = "exposed-route";
     pub const FORECAST: &str = "forecast";

@@ -1,7 +1,7 @@
 //! The one place that maps the API's fields for single consents, such as `leave_volumes`, to accepted findings.
 
 use crate::v1;
-use nodectl_model::finding::code::{FORMER_NAME, LEFT_VOLUME, REPLACED_ENVIRONMENT};
+use nodectl_model::finding::code::{ANONYMOUS_ACCESS, FORMER_NAME, LEFT_VOLUME, REPLACED_ENVIRONMENT};
 use nodectl_model::finding::{Finding, Level};
 use std::collections::BTreeSet;
 
@@ -38,17 +38,17 @@ impl v1::DeployRequest {
 impl v1::EditOptions {
     /// As [`v1::DeployRequest::accepted`].
     pub fn accepted(&self) -> Vec<String> {
-        of_leave_volumes(self.leave_volumes)
-    }
-
-    /// Consents to the findings with these codes, as far as the message has a field for them.
-    pub fn accept_codes(&mut self, codes: &[&str]) {
-        self.leave_volumes |= codes.contains(&LEFT_VOLUME);
+        let mut accepted = of_leave_volumes(self.leave_volumes);
+        if self.accept_anonymous_access {
+            accepted.push(ANONYMOUS_ACCESS.to_owned());
+        }
+        accepted
     }
 
     /// Consents to every finding that an edit can have.
     pub fn accept_all(&mut self) {
-        self.accept_codes(&[LEFT_VOLUME]);
+        self.leave_volumes = true;
+        self.accept_anonymous_access = true;
     }
 }
 
@@ -58,7 +58,7 @@ impl v1::DeployRepositoryRequest {
         of_leave_volumes(self.leave_volumes)
     }
 
-    /// As [`v1::EditOptions::accept_codes`].
+    /// Consents to the findings with these codes, as far as the message has a field for them.
     pub fn accept_codes(&mut self, codes: &[&str]) {
         self.leave_volumes |= codes.contains(&LEFT_VOLUME);
     }

@@ -47,7 +47,7 @@ async fn get(address: SocketAddr, page: &FrontPage) -> PageOutcome {
 async fn exchange(address: SocketAddr, page: &FrontPage, scheme: Scheme) -> io::Result<Head> {
     let FrontPage { host, path, .. } = page;
     let mut stream = TcpStream::connect(address).await?;
-    let mut target = ProbeTarget::default();
+    let mut target = ProbeTarget { headers: page.headers.clone(), ..ProbeTarget::default() };
     add_forwarded_headers(&mut target, scheme, host, stream.local_addr()?.ip());
 
     let mut request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n");

@@ -52,7 +52,8 @@ impl dyn Host {
     }
 
     pub async fn request_page(&self, instance: InstanceId, page: &FrontPage) -> Result<PageReply, HostError> {
-        let request = v1::PageRequest { instance: instance.0, page: Some(page.into()) };
+        let request =
+            v1::PageRequest { instance: instance.0, page: Some(page.into()), headers: page.headers.clone() };
         let reply = self.node_with(instance).request_page(request).await?;
         PageReply::try_from(reply).map_err(|error| HostError::Unable(error.to_string()))
     }

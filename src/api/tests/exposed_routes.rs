@@ -214,3 +214,30 @@ async fn environment_with_its_own_routes_drops_no_restriction_in_silence() {
 
     world.apps().deploy(staging("{ host = 'staging.test', open = true }")).await.unwrap();
 }
+
+#[tokio::test]
+async fn authenticator_that_approves_an_anonymous_request_needs_consent_once() {
+    let world = World::new().await;
+    let route = |url: &str| format!("{{ host = 'shop.test', forward_auth = 'http://{url}' }}");
+    for app in ["gate", "down"] {
+        world.deployed(&format!("app = '{app}'\nprocess.web.port = 80")).await;
+    }
+    for url in ["down.internal/", "gate.internal/verify"] {
+        world.deployed(&manifest("shop", &[&route(url)])).await;
+        assert_eq!(warnings(&world, "shop").await, "");
+    }
+
+    let wrong = route("gate.internal/");
+    let expected =
+        "route shop.test/ admits everyone, because gate.internal answered 200 to an anonymous request";
+    let refusal = world.deploy(&manifest("shop", &[&wrong])).await.unwrap_err();
+    assert!(refusal.message().starts_with(expected), "{refusal}");
+    let refusal = edit(&world, "route.0.forward_auth=http://gate.internal/").await.unwrap_err();
+    assert!(refusal.message().starts_with(expected), "{refusal}");
+
+    let accepted_findings = vec!["anonymous-access".to_owned()];
+    world.apps().deploy(v1::DeployRequest { accepted_findings, ..request("shop", &[&wrong]) }).await.unwrap();
+    world.settle();
+    world.deployed(&format!("{}\nenv.A = '1'", manifest("shop", &[&wrong]))).await;
+    assert!(warnings(&world, "shop").await.starts_with(expected));
+}

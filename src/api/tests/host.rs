@@ -300,10 +300,16 @@ impl NodeCalls for TestHost {
     }
 
     async fn request_page(&self, request: v1::PageRequest) -> Result<v1::PageReply, HostError> {
-        if FrontPage::from(request.page.expect("a page")).host != "rejected.test" {
-            return Err(HostError::Unable("this host cannot request pages".into()));
-        }
-        let outcome = nodectl_model::app::front_page::PageOutcome::Status(400);
+        let page = FrontPage::from(request.page.expect("a page"));
+        let asked_about = request.headers.get("x-forwarded-uri").map(String::as_str);
+        let status = match (page.host.as_str(), page.path.as_str()) {
+            ("rejected.test", _) => 400,
+            // An authenticator that exempts the front page, and has a sign-in page.
+            ("gate.internal", "/verify") if asked_about.is_some_and(|uri| uri != "/") => 401,
+            ("gate.internal", _) => 200,
+            _ => return Err(HostError::Unable("this host cannot request pages".into())),
+        };
+        let outcome = nodectl_model::app::front_page::PageOutcome::Status(status);
         Ok(PageReply { outcome, log_tail: Vec::new(), last_status: None }.into())
     }
 

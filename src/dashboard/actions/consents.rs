@@ -29,6 +29,11 @@ pub(super) fn declare(form: &mut Form) -> &'static [&'static str] {
     codes(form.consent_named(FIELD, "--yes", LABEL))
 }
 
+/// Adds the box that stands for the `--yes` of an edit, and returns whether it is ticked.
+pub(super) fn declare_for_edit(form: &mut Form) -> bool {
+    form.consent_named(FIELD, "--yes", &format!("{LABEL}, and accept an authenticator that admits everyone"))
+}
+
 /// As [`declare`], for `project update`.
 pub(super) fn declare_for_update(form: &mut Form) -> &'static [&'static str] {
     codes(form.consent_named(FIELD, FLAG, LABEL))

@@ -37,6 +37,8 @@ pub struct FrontPage {
     pub was_accepted: bool,
     /// More paths that the old release often served. Only the watch requests them.
     pub other_paths: Vec<String>,
+    /// Lower-case names. They replace the usual forwarding headers in one request, and are not stored.
+    pub headers: BTreeMap<String, String>,
 }
 
 /// The end of one request.
@@ -70,6 +72,7 @@ impl FrontPage {
             path: "/".into(),
             was_accepted: false,
             other_paths: Vec::new(),
+            headers: BTreeMap::new(),
         }
     }
 

@@ -96,7 +96,8 @@ impl NodeCalls for LocalHost {
     }
 
     async fn request_page(&self, request: v1::PageRequest) -> Result<v1::PageReply, HostError> {
-        let page = FrontPage::from(request.page.ok_or_else(|| invalid("the request names no page"))?);
+        let page = request.page.ok_or_else(|| invalid("the request names no page"))?;
+        let page = FrontPage { headers: request.headers, ..FrontPage::from(page) };
         let assignment =
             self.state_source.assignment(self.node, InstanceId(request.instance)).ok_or_else(stopped)?;
         self.containers.sample_page(&assignment, &page).await.map(Into::into).ok_or_else(stopped)

@@ -27,6 +27,7 @@ impl From<v1::FrontPage> for FrontPage {
             path: if page.path.is_empty() { "/".into() } else { page.path },
             was_accepted: page.was_accepted,
             other_paths: page.other_paths,
+            headers: BTreeMap::new(),
         }
     }
 }

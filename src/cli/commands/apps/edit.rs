@@ -47,7 +47,7 @@ pub struct SetArguments {
     /// Such as web.memory=512MB
     #[arg(value_name = "KEY=VALUE", required = true)]
     pairs: Vec<String>,
-    /// Change it even if the app stops mounting a volume
+    /// Change it even if that needs consent
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -59,7 +59,7 @@ pub struct UnsetArguments {
     /// Such as web.cpu_max
     #[arg(value_name = "KEY", required = true)]
     keys: Vec<String>,
-    /// Change it even if the app stops mounting a volume
+    /// Change it even if that needs consent
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]

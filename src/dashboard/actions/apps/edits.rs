@@ -73,9 +73,11 @@ fn change_visibility(form: &mut Form) -> Declared {
 }
 
 fn edit(form: &mut Form, request: v1::EditRequest) -> Work {
-    let accepted = consents::declare(form);
+    let is_confirmed = consents::declare_for_edit(form);
     let mut options = options(form);
-    options.accept_codes(accepted);
+    if is_confirmed {
+        options.accept_all();
+    }
     call(rpc::edits::SET, v1::EditRequest { options: Some(options), ..request }, outcome)
 }
 

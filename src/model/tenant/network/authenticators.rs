@@ -1,14 +1,22 @@
-//! Finds the authenticators that a release's routes name, and the reasons that they cannot approve requests.
+//! Finds the authenticators that a release's routes name, the reasons that they cannot approve requests, and the
+//! requests that show whether they approve everyone.
 
 use super::{Denial, relative_name};
 use crate::ClusterState;
-use crate::app::AppSpec;
-use crate::ids::{AppKey, TenantName};
+use crate::app::front_page::FrontPage;
+use crate::app::{AppSpec, RouteSpec};
+use crate::ids::{AppKey, InstanceId, TenantName};
 use crate::project::main_process;
 use crate::routes::forward_auth::Endpoint;
 use crate::routes::internal::{parse_host, parse_qualified_host};
+use crate::routes::path_matches;
 use crate::routes::policy::Caller;
+use crate::tenant::hosts::LOCALHOST;
 use std::collections::BTreeSet;
+
+/// A public address (RFC 5737) and an unknown path, because an authenticator may exempt the LAN or the front page.
+const STRANGER: &str = "203.0.113.1";
+const UNKNOWN_PAGE: &str = "nodectl-check";
 
 impl AppSpec {
     /// The endpoints in the routes' `forward_auth`, for an app of `tenant`.
@@ -36,6 +44,36 @@ impl ClusterState {
             Some(format!("routes with forward_auth answer 503, because the authenticator {name} {problem}"))
         };
         spec.authenticators(&app.tenant).into_iter().filter_map(describe).collect()
+    }
+
+    /// The request with which a proxy would ask about a visitor of `route` who has no credentials, and a ready instance
+    /// to send it to. `None` if the authenticator has none, as an outside service does.
+    pub fn anonymous_check(&self, app: &AppKey, route: &RouteSpec) -> Option<(InstanceId, FrontPage)> {
+        let endpoint = Endpoint::parse(&route.options.forward_auth.as_ref()?.url, &app.tenant).ok()?;
+        if self.authenticator_problem(app, &endpoint).is_some() {
+            return None;
+        }
+        let serving = self.release(&endpoint.app, self.app(&endpoint.app)?.serving?)?;
+        let process = answering_process(&serving.spec, &endpoint)?;
+        let mut instances = self.instances_of(&endpoint.app);
+        let instance = instances
+            .find(|it| it.is_ready() && it.release == serving.number && it.process.as_str() == process)?;
+
+        let host = match &route.host {
+            Some(host) => host.replacen('*', app.app.as_str(), 1),
+            None => app.default_host(LOCALHOST),
+        };
+        let headers = [
+            ("forwarded", format!("for={STRANGER};proto=https")),
+            ("x-forwarded-for", STRANGER.to_owned()),
+            ("x-forwarded-host", host),
+            ("x-forwarded-method", "GET".to_owned()),
+            ("x-forwarded-uri", format!("{}/{UNKNOWN_PAGE}", route.path.trim_end_matches('/'))),
+            ("x-real-ip", STRANGER.to_owned()),
+        ];
+        let mut page = FrontPage::new(&endpoint.host, true).at(&endpoint.target.to_string());
+        page.headers = headers.map(|(name, value)| (name.to_owned(), value)).into();
+        Some((instance.id, page))
     }
 
     fn authenticator_problem(&self, app: &AppKey, endpoint: &Endpoint) -> Option<String> {
@@ -68,10 +106,7 @@ impl ClusterState {
             return Some("has no release that serves".to_owned());
         };
 
-        let host = &endpoint.host;
-        let named =
-            parse_host(host).map(|(process, _)| process).or_else(|| Some(parse_qualified_host(host)?.0));
-        match named.flatten() {
+        match named_process(&endpoint.host) {
             Some(name) => {
                 let mut processes = release.spec.processes.iter();
                 let has_port = processes.any(|(own, process)| own.as_str() == name && process.port.is_some());
@@ -79,5 +114,23 @@ impl ClusterState {
             }
             None => main_process(&release.spec).is_none().then(|| "has no process with a port".to_owned()),
         }
+    }
+}
+
+fn named_process(host: &str) -> Option<&str> {
+    parse_host(host).map(|(process, _)| process).or_else(|| Some(parse_qualified_host(host)?.0)).flatten()
+}
+
+/// The process of an authenticator with `spec` that gets the requests for `endpoint`. `None` if a route changes them.
+fn answering_process<'a>(spec: &'a AppSpec, endpoint: &'a Endpoint) -> Option<&'a str> {
+    if let Some(name) = named_process(&endpoint.host) {
+        return Some(name);
+    }
+
+    let takes = |route: &&RouteSpec| route.path != "/" && path_matches(&route.path, endpoint.target.path());
+    match spec.routes.iter().filter(takes).max_by_key(|route| route.path.len()) {
+        Some(route) if route.options.changes_path() || route.options.target_port.is_some() => None,
+        Some(route) => Some(route.process.as_str()),
+        None => Some(main_process(spec)?.as_str()),
     }
 }

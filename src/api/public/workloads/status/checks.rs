@@ -13,7 +13,9 @@ use crate::public::operations;
 use crate::public::workloads::configuration::passwords;
 use crate::public::workloads::rollout::redeploy::outdated_secrets_warning;
 use crate::public::workloads::rollout::refusals::exposed_routes;
+use crate::public::workloads::rollout::reports::anonymous_access::OpenRoute;
 use crate::public::workloads::rollout::reports::kills;
+use crate::public::workloads::rollout::rules::safety::env_files;
 use crate::public::workloads::target;
 use crate::{Api, View};
 use nodectl_model::ClusterState;
@@ -46,9 +48,11 @@ const CHECKS: &[Check] = &[
     of_every_app("local-backups", |it| it.warn(it.state.same_machine_warning(&it.app.key))),
     of_every_app("single-member", |it| single_member::check(it.state, it.app)),
     of_one_app("private-site-file", |it| it.warn(it.inspection.site_files.clone())),
+    of_one_app("ignored-env-file", |it| it.warn(it.inspection.env_files.clone())),
     of_one_app("published-project", |it| it.warn(it.inspection.published_project.clone())),
     of_one_app("unencrypted-password", |it| it.warn(it.spec().and_then(passwords::warning))),
     of_one_app(code::EXPOSED_ROUTE, exposed),
+    of_one_app(code::ANONYMOUS_ACCESS, |it| it.warn(it.inspection.open_routes.clone())),
     of_one_app("lost-files", |it| it.warn(it.inspection.layer_files.clone())),
     of_one_app("killed", killed),
     of_one_app("shared-resource", |it| it.warn(it.state.environment_warning(it.app))),
@@ -88,6 +92,8 @@ pub(super) struct Inspection {
     site_files: Option<String>,
     published_project: Option<String>,
     layer_files: Vec<String>,
+    open_routes: Vec<String>,
+    env_files: Vec<String>,
 }
 
 struct Check {
@@ -120,7 +126,13 @@ impl Inspection {
             && let Ok(Ok(image)) = tokio::time::timeout(IMAGE_TIMEOUT, api.host.image(&release.image)).await
         {
             inspection.site_files = api.site_files_warning(&release.image, &image).await;
+            inspection.env_files = env_files::warnings(&app.key, &image.labels);
             inspection.published_project = exposure::warning(&*api.host, release, image.working_dir).await;
+        }
+        if let Some(release) = target::release_of(state, app) {
+            let routes = Vec::from_iter(&release.spec.routes);
+            let open = api.find_open_routes(state, &app.key, &routes).await;
+            inspection.open_routes = open.iter().map(OpenRoute::describe).collect();
         }
         inspection.layer_files = api.layer_warnings(state, app).await;
         inspection

@@ -1,9 +1,11 @@
 //! Gathers the facts that need I/O, before any rule runs.
 
+use super::routes::anonymous_access::untried_routes;
 use super::{Candidate, Occasion};
 use crate::public::workloads::rollout::prepare::Input;
 use crate::public::workloads::rollout::refusals::capacity;
 use crate::public::workloads::rollout::refusals::site_files::ServedFiles;
+use crate::public::workloads::rollout::reports::anonymous_access::OpenRoute;
 use crate::public::workloads::rollout::reports::{kills, socket_io};
 use crate::public::workloads::rollout::route_change::RejectedHost;
 use crate::public::workloads::rollout::viewer_plan;
@@ -32,6 +34,7 @@ pub(crate) struct Evidence<'a> {
     pub ingress_problems: Vec<String>,
     pub certificate_limits: Vec<String>,
     pub rejected_hosts: Vec<RejectedHost>,
+    pub open_routes: Vec<OpenRoute>,
     pub sticky_warning: Option<String>,
     /// An instance that had to be killed after the previous deploy had returned.
     pub kill: Option<String>,
@@ -93,6 +96,11 @@ async fn gather_for_source(
         && let Some(old) = candidate.rerouted()
     {
         evidence.rejected_hosts = Box::pin(api.rejected_hosts(state, old, spec)).await;
+    }
+
+    if candidate.occasion != Occasion::Comparison {
+        let routes = untried_routes(candidate, input);
+        evidence.open_routes = Box::pin(api.find_open_routes(state, key, &routes)).await;
     }
 
     let scaled: Option<&App> = if input.resets_scale { None } else { candidate.app() };

@@ -41,6 +41,7 @@ mod references {
     pub mod upstream_jobs;
 }
 mod routes {
+    pub mod anonymous_access;
     pub mod authenticators;
     pub mod certificates;
     pub mod exposed;
@@ -105,6 +106,7 @@ const RULES: &[Rule] = &[
     of_source("instance-count", WITH_SOURCE, safety::instance_counts::check).with_image(),
     of_source("certificate", WITH_SOURCE, routes::certificates::check),
     of_source("authenticator", WITH_SOURCE, routes::authenticators::check),
+    of_source(code::ANONYMOUS_ACCESS, &[Deploy, Edit], routes::anonymous_access::check).passing(),
     of_source(code::EXPOSED_ROUTE, WITH_SOURCE, routes::exposed::check),
     of_source("rejected-host", &[Deploy, Edit], routes::health_hosts::check).with_image(),
     of_source("taken-name", &[Deploy], routes::taken_names::check),

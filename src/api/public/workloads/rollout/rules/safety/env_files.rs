@@ -6,7 +6,8 @@ use crate::public::workloads::rollout::rules::Candidate;
 use crate::{Api, Fault};
 use nodectl_build::env_files::{self, EnvFiles};
 use nodectl_model::finding::Finding;
-use nodectl_model::ids::Digest;
+use nodectl_model::ids::{AppKey, Digest};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A deploy must also end when the nodes that hold the running image are down.
@@ -15,17 +16,25 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) fn check(candidate: &Candidate<'_>, input: &Input) -> Vec<Finding> {
     let key = candidate.key;
     let finding = |(name, path): (String, String)| {
-        let text = format!(
-            "the image has {name}, which git ignores, at {path}: whoever gets the image can read it, and the app may \
-             serve it. To keep it out, run `nodectl config import {name} -a {key}` and add {name} to .dockerignore"
-        );
-        let warning = Finding::warning(format!("{key}/{name}"), text);
+        let warning = Finding::warning(format!("{key}/{name}"), describe(key, &name, &path));
         if candidate.evidence.running_env_files.contains_key(&name) {
             return warning;
         }
         warning.needing_consent(format!("deploy {name} in the image"))
     };
     env_files::of_labels(&input.image.labels).into_iter().map(finding).collect()
+}
+
+/// For `status`: the files of a running image with these labels.
+pub(crate) fn warnings(key: &AppKey, labels: &BTreeMap<String, String>) -> Vec<String> {
+    env_files::of_labels(labels).iter().map(|(name, path)| describe(key, name, path)).collect()
+}
+
+fn describe(key: &AppKey, name: &str, path: &str) -> String {
+    format!(
+        "the image has {name}, which git ignores, at {path}: whoever gets the image can read it, and the app may \
+         serve it. To keep it out, run `nodectl config import {name} -a {key}` and add {name} to .dockerignore"
+    )
 }
 
 /// The env files of the new image that the app's present image has too. One that cannot be read has none.
