@@ -372,3 +372,17 @@ async fn failed_rollout_undoes_a_secret_only_if_its_command_fails() {
         assert_eq!(message.contains("the secret KEY waits for the next deploy"), next > 1, "{message}");
     }
 }
+
+#[tokio::test]
+async fn rollback_names_a_host_before_it_drops_it() {
+    const REMOVAL: &str = "this removes the route www.shop.test/";
+    let world = World::new().await;
+    world.deployed(&manifest(1, "[[route]]\nhost = 'shop.test'")).await;
+    world.deployed(&manifest(2, "[[route]]\nhosts = ['shop.test', 'www.shop.test']")).await;
+
+    let mut client = v1::volume_lifecycle_client::VolumeLifecycleClient::new(world.channel.clone());
+    assert_eq!(client.preview_rollback(back(None)).await.unwrap().into_inner().warnings, [REMOVAL]);
+
+    let notes = roll_back(&world, back(None)).await;
+    assert!(notes.iter().any(|note| note == REMOVAL), "{notes:?}");
+}

@@ -5,6 +5,7 @@ use super::volume_warnings;
 use super::volumes::{VolumeSelector, find, shown};
 use crate::host::HostError;
 use crate::public::cluster::nodes;
+use crate::public::workloads::rollout::rules::routes::removed;
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
@@ -206,9 +207,15 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
 
         // The rollback itself explains a release that does not exist.
-        let target = Box::pin(self.choose_rollback(&state, app, &request)).await;
-        let warnings = target.map(|it| volume_warnings::unmounted(&state, &app.key, &it.release.spec));
-        Ok(Response::new(v1::VolumeWarnings { warnings: warnings.unwrap_or_default() }))
+        let Ok(target) = Box::pin(self.choose_rollback(&state, app, &request)).await else {
+            return Ok(Response::new(v1::VolumeWarnings::default()));
+        };
+        let spec = &target.release.spec;
+        let mut warnings = volume_warnings::unmounted(&state, &app.key, spec);
+        if let Some(serving) = app.serving.and_then(|number| state.release(&app.key, number)) {
+            warnings.extend(removed::between(&serving.spec, spec).iter().map(|finding| finding.text.clone()));
+        }
+        Ok(Response::new(v1::VolumeWarnings { warnings }))
     }
 }
 

@@ -40,7 +40,7 @@ mod references {
     pub mod stored_files;
     pub mod upstream_jobs;
 }
-mod routes {
+pub(crate) mod routes {
     pub mod anonymous_access;
     pub mod authenticators;
     pub mod certificates;
@@ -112,7 +112,7 @@ const RULES: &[Rule] = &[
     of_source("taken-name", &[Deploy], routes::taken_names::check),
     of_source("consequence", WITH_SOURCE, notices::consequences::check),
     of_source("unexpanded-variable", WITH_SOURCE, notices::unexpanded_variables::check),
-    of_release(code::REMOVED_ROUTE, &[Deploy], routes::removed::check),
+    of_release(code::REMOVED_ROUTE, &[Deploy, Rollback], routes::removed::check),
     of_release(code::REMOVED_PROCESS, &[Deploy], notices::removed_processes::check).with_image(),
     of_release(code::LEFT_VOLUME, ALWAYS, data::left_volumes::check).with_image(),
     of_release("lost-standby", ALWAYS, data::lost_standbys::check),

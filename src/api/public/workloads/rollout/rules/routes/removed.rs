@@ -6,10 +6,13 @@ use nodectl_model::finding::Finding;
 use std::collections::BTreeSet;
 
 pub(crate) fn check(candidate: &Candidate<'_>) -> Vec<Finding> {
-    let Some(compared) = candidate.compared() else { return Vec::new() };
+    candidate.compared().map(|compared| between(&compared.spec, candidate.spec)).unwrap_or_default()
+}
+
+pub(crate) fn between(before: &AppSpec, after: &AppSpec) -> Vec<Finding> {
     let names = |spec: &AppSpec| -> BTreeSet<String> { spec.routes.iter().map(name).collect() };
 
-    let removed = &names(&compared.spec) - &names(candidate.spec);
+    let removed = &names(before) - &names(after);
     removed.iter().map(|name| Finding::note(name, format!("this removes the route {name}"))).collect()
 }
 
