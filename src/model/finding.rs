@@ -29,6 +29,7 @@ pub mod code {
     pub const ROLLBACK: &str = "rollback";
     pub const SECOND_APP: &str = "second-app";
     pub const STRANDED_VOLUME: &str = "stranded-volume";
+    pub const UDP_PORT: &str = "udp-port";
     pub const UNCHECKED_TAG: &str = "unchecked-tag";
     pub const UNDONE_EDIT: &str = "undone-edit";
     pub const VIEWER_PLAN: &str = "viewer-plan";
@@ -204,7 +205,7 @@ impl Finding {
 
     /// Whether it matters even to a user who has written no manifest, and so does not care for its defaults.
     pub fn needs_attention(&self) -> bool {
-        self.level > Level::Note || self.code == code::NEW_VOLUME
+        self.level > Level::Note || [code::NEW_VOLUME, code::UDP_PORT].contains(&self.code.as_str())
     }
 
     /// The text with its place and its remedies. Each client has its own words for a consent, so that is left out.

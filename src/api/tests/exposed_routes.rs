@@ -241,3 +241,28 @@ async fn authenticator_that_approves_an_anonymous_request_needs_consent_once() {
     world.deployed(&format!("{}\nenv.A = '1'", manifest("shop", &[&wrong]))).await;
     assert!(warnings(&world, "shop").await.starts_with(expected));
 }
+
+#[tokio::test]
+async fn only_a_new_udp_port_obeys_the_firewall() {
+    let world = World::new().await;
+    let text = |ports: &str| format!("app = 'shop'\nprocess.web = {{ port = 80, public_udp = {ports} }}");
+    let guarded = || {
+        let table = routing_table(&world.store.state(), NodeId(1));
+        Vec::from_iter(table.internal.values().flat_map(|app| app.direct.clone().unwrap().guarded_udp))
+    };
+    world.deployed(&text("[53]")).await;
+    assert_eq!(guarded(), [53]);
+
+    // As for a release of version 0.8.
+    world.store.change(|state| {
+        let key = state.releases.keys().next().cloned().unwrap();
+        let spec = Arc::make_mut(&mut Arc::make_mut(state.releases.get_mut(&key).unwrap()).spec);
+        Arc::make_mut(&mut spec.metadata).guarded_udp.clear();
+    });
+    let notes = world.deploy(&text("[53, 514]")).await.unwrap().notes.join("\n");
+    world.settle();
+
+    assert!(notes.contains("run `ufw allow 514/udp`") && !notes.contains("53/udp"), "{notes}");
+    assert_eq!(guarded(), [514]);
+    assert!(warnings(&world, "shop").await.starts_with("public UDP port 53 bypasses the host's firewall"));
+}

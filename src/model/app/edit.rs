@@ -42,6 +42,8 @@ pub struct Metadata {
     pub isolates_rehearsal: bool,
     /// Its restrictions protect pages, and not only routes: see `routes::pages`. Set from feature level 9.
     pub protects_pages: bool,
+    /// Its public UDP ports that obey the host's firewall: those that were opened from feature level 9.
+    pub guarded_udp: std::collections::BTreeSet<u16>,
     /// Replaces `deploy.restore_point_timeout` for this release's own deploy.
     pub restore_point_timeout: Option<Duration>,
     /// The variables whose values its manifest stated; see `secret::private_values`. Set from feature level 9.

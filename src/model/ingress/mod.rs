@@ -8,6 +8,7 @@ pub mod dashboard;
 pub mod on_demand;
 pub mod options;
 pub mod serving;
+mod udp;
 
 use super::app::AppSpec;
 use super::apply::Effects;

@@ -305,7 +305,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
 }
 
 fn direct_rules(spec: &AppSpec) -> DirectRules {
-    let mut rules = DirectRules::default();
+    let mut rules = DirectRules { guarded_udp: spec.metadata.guarded_udp.clone(), ..DirectRules::default() };
     for (name, process) in &spec.processes {
         for (port, target) in &process.container.public_udp {
             rules.public_udp.insert(*port, (name.clone(), *target));

@@ -31,6 +31,9 @@ pub struct DirectRules {
     pub proxied: BTreeSet<ProcessName>,
     /// From a public UDP port to a process and its port.
     pub public_udp: BTreeMap<u16, (ProcessName, u16)>,
+    /// Those among them that obey the host's firewall.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub guarded_udp: BTreeSet<u16>,
 }
 
 /// A container of this node.
@@ -50,6 +53,8 @@ pub struct Paths {
     pub callers: BTreeMap<Ipv4Addr, Steering>,
     /// The node's public UDP ports, each with its destination.
     pub public_udp: BTreeMap<u16, SocketAddrV4>,
+    /// Those among them that obey the host's firewall.
+    pub guarded_udp: BTreeSet<u16>,
     /// The other nodes' IPv6 addresses, which containers must not reach. With `None`, containers get no IPv6.
     pub ipv6_nodes: Option<BTreeSet<Ipv6Addr>>,
 }
@@ -121,6 +126,7 @@ pub struct Offers {
     running: Vec<RunningOffer>,
     restarting: Vec<RestartingOffer>,
     public_udp: BTreeMap<u16, SocketAddrV4>,
+    guarded_udp: BTreeSet<u16>,
     ipv6_nodes: Option<BTreeSet<Ipv6Addr>>,
 }
 
@@ -148,6 +154,7 @@ struct RestartingOffer {
 impl Offers {
     pub fn new(table: &RoutingTable, containers: &Containers, previous: &Paths) -> Self {
         let mut public_udp = BTreeMap::new();
+        let mut guarded_udp = BTreeSet::new();
         let mut running = Vec::new();
         for (address, container) in containers {
             let Some(key) = container.app() else { continue };
@@ -157,6 +164,7 @@ impl Offers {
                 Some(Callee { table, key: &key, app, rules, address: *address, container })
             });
             public_udp.extend(callee.as_ref().map(Callee::public_udp).unwrap_or_default());
+            guarded_udp.extend(callee.iter().flat_map(|callee| &callee.rules.guarded_udp).copied());
             running.push(RunningOffer {
                 callers: app.map(|app| app.callers.clone()),
                 address: *address,
@@ -182,7 +190,7 @@ impl Offers {
         }
 
         let ipv6_nodes = is_enabled(table).then(|| ipv6_nodes(table));
-        Self { containers: containers.clone(), running, restarting, public_udp, ipv6_nodes }
+        Self { containers: containers.clone(), running, restarting, public_udp, guarded_udp, ipv6_nodes }
     }
 
     /// Gives each offer to the containers that may take it.
@@ -223,6 +231,7 @@ impl Offers {
         Paths {
             callers: callers.into_iter().map(|(address, _, steering)| (*address, steering)).collect(),
             public_udp: self.public_udp.clone(),
+            guarded_udp: self.guarded_udp.clone(),
             ipv6_nodes: self.ipv6_nodes.clone(),
         }
     }

@@ -163,10 +163,7 @@ impl Service<'_> {
         }
         self.process["public_udp"] = ports.into();
 
-        Changed(format!(
-            "port {} is public as UDP port {first} of the service's node, and bypasses ufw and firewalld",
-            entry.target.start()
-        ))
+        Changed(format!("port {} is public as UDP port {first} of the service's node", entry.target.start()))
     }
 
     fn add_public_ports(&mut self, entry: &Ports, first: u16, main: Option<u16>) -> Outcome {

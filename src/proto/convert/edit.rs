@@ -64,6 +64,7 @@ impl From<&Metadata> for v1::ReleaseMetadata {
             isolates_rehearsal: metadata.isolates_rehearsal,
             file_variables: metadata.file_variables.iter().cloned().collect(),
             protects_pages: metadata.protects_pages,
+            guarded_udp: metadata.guarded_udp.iter().copied().map(u32::from).collect(),
             job_processes: metadata
                 .job_processes
                 .iter()
@@ -95,6 +96,7 @@ impl From<v1::ReleaseMetadata> for Metadata {
             isolates_rehearsal: metadata.isolates_rehearsal,
             file_variables: metadata.file_variables.into_iter().collect(),
             protects_pages: metadata.protects_pages,
+            guarded_udp: metadata.guarded_udp.iter().filter_map(|port| u16::try_from(*port).ok()).collect(),
             job_processes: metadata
                 .job_processes
                 .iter()

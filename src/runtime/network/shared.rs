@@ -210,7 +210,10 @@ impl Shared {
         let direct =
             bypass.direct.apply(&self.host, paths, namespaces).map_err(kernel("update the direct paths"));
         let relayed = if bypass.direct.is_unavailable() { self.relay_local_addresses() } else { Ok(()) };
-        let udp = bypass.public_udp.apply(&self.host, &paths.public_udp).map_err(kernel("publish UDP ports"));
+        let udp = bypass
+            .public_udp
+            .apply(&self.host, &paths.public_udp, &paths.guarded_udp)
+            .map_err(kernel("publish UDP ports"));
         let guarded = match paths.ipv6_nodes.as_ref().filter(|nodes| !self.host.has_ipv6_members(nodes)) {
             Some(nodes) => self.write_set(|host| host.set_ipv6_members(nodes)),
             None => Ok(()),

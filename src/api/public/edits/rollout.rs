@@ -251,6 +251,7 @@ impl Api {
                 isolates_rehearsal: spec.metadata.isolates_rehearsal,
                 file_variables: spec.metadata.file_variables.clone(),
                 protects_pages: spec.metadata.protects_pages,
+                guarded_udp: spec.metadata.guarded_udp.clone(),
                 job_processes: spec.metadata.job_processes.clone(),
                 environment: spec.metadata.environment.clone(),
                 variables_of: keeps_instances.then(|| base.variables_of()),

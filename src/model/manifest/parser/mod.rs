@@ -262,7 +262,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
     spec.stored_files = storage::files::read_stored(top, &spec);
     site::read_spa(top, &mut spec);
     networking::public::read(top, &mut spec, &mut notes);
-    networking::udp::check(top, &spec, &mut notes);
+    networking::udp::check(top, &spec);
     let mentions = top.reader.mentions();
     Some(Manifest {
         app: app?,

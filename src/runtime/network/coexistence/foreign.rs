@@ -82,7 +82,8 @@ pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
 
 /// Whether a rule does what a policy of `drop` would. The node itself opens the chains of firewalld and iptables.
 fn rejects_forwarding(chain: &HookedChain) -> io::Result<bool> {
-    let connection = Connection { port: 443, origin: Origin::Container, version: IpVersion::V4 };
+    let connection =
+        Connection { port: 443, origin: Origin::Container, version: IpVersion::V4, datagram: None };
     match native_family(chain, connection.version)
         .filter(|_| chain.table != "firewalld" && chain.name != "FORWARD")
     {

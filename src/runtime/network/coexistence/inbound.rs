@@ -2,8 +2,10 @@
 //! and ufw, and `ruleset` those of nftables and firewalld.
 //!
 //! A connection from the host itself would pass over loopback and prove nothing, so the rules are evaluated for a
-//! new connection from outside. A condition that is not understood counts in favour of an open port.
+//! new connection from outside. A condition that is not understood counts in favour of an open port. `datagrams` uses
+//! the same evaluation for UDP.
 
+use super::datagrams::is_multicast;
 use super::foreign;
 use super::ruleset::{self, Connection};
 use crate::network::netlink::Socket;
@@ -71,7 +73,7 @@ impl Origin {
 /// # Errors
 /// The rules cannot be read, which needs root.
 pub fn closed_port_advice(port: u16, origin: Origin, version: IpVersion) -> io::Result<Option<String>> {
-    let connection = Connection { port, origin, version };
+    let connection = Connection { port, origin, version, datagram: None };
     if let Some((_, rules)) =
         foreign::readable_rules(version)?.iter().find(|(_, rules)| blocks(rules, connection))
     {
@@ -118,7 +120,7 @@ pub(in crate::network) enum Applies {
 }
 
 /// `rules` is the output of `iptables -S`.
-fn blocks(rules: &str, connection: Connection) -> bool {
+pub(super) fn blocks(rules: &str, connection: Connection<'_>) -> bool {
     match evaluate(rules, "INPUT", connection, 0) {
         Some(verdict) => verdict == Verdict::Drop,
         None => rules.lines().any(|line| line == "-P INPUT DROP"),
@@ -126,7 +128,7 @@ fn blocks(rules: &str, connection: Connection) -> bool {
 }
 
 /// `None` if the packet returns from the chain.
-fn evaluate(rules: &str, chain: &str, connection: Connection, depth: u32) -> Option<Verdict> {
+fn evaluate(rules: &str, chain: &str, connection: Connection<'_>, depth: u32) -> Option<Verdict> {
     let prefix = format!("-A {chain} ");
     let mut may_return = false;
     for rule in rules.lines().filter_map(|line| line.strip_prefix(&prefix)) {
@@ -157,14 +159,19 @@ fn evaluate(rules: &str, chain: &str, connection: Connection, depth: u32) -> Opt
     None
 }
 
-fn applies(conditions: &[&str], Connection { port, origin, .. }: Connection) -> Applies {
+fn applies(conditions: &[&str], connection: Connection<'_>) -> Applies {
+    let Connection { port, origin, datagram, .. } = connection;
     let names_ports = conditions.iter().any(|word| word.starts_with("--dport"));
     let mut result = Applies::Yes;
     for (index, option) in conditions.iter().enumerate().filter(|(_, word)| word.starts_with('-')) {
         let value = conditions.get(index + 1).copied().unwrap_or_default();
         let holds = match *option {
             "-m" | "--comment" => continue,
-            "-p" => value == "tcp",
+            "-p" => value == connection.protocol(),
+            "-i" if datagram.is_some() => datagram.is_some_and(|it| it.arrives_on(value)),
+            "-s" if datagram.is_some() => datagram.is_some_and(|it| it.is_from(value)),
+            "-d" if datagram.is_some() && is_multicast(value) => false,
+            "--dst-type" if datagram.is_some() => value == "LOCAL",
             "--dport" | "--dports" => value.split(',').any(|range| includes(range, port)),
             "--state" | "--ctstate" => value.split(',').any(|state| state == "NEW"),
             "-i" if origin.never_arrives_on(value) => false,
@@ -181,7 +188,7 @@ fn applies(conditions: &[&str], Connection { port, origin, .. }: Connection) -> 
             return Applies::No;
         }
     }
-    result
+    connection.settle(result, names_ports)
 }
 
 /// `range` is `PORT` or `FIRST:LAST`.
@@ -204,7 +211,10 @@ mod tests {
         ] {
             let all = format!("-P INPUT DROP\n-A INPUT -i lo -j ACCEPT\n{rules}");
             assert_eq!(
-                blocks(&all, Connection { port: 7400, origin: Origin::Node, version: IpVersion::V4 }),
+                blocks(
+                    &all,
+                    Connection { port: 7400, origin: Origin::Node, version: IpVersion::V4, datagram: None }
+                ),
                 is_closed,
                 "{rules}"
             );
@@ -230,7 +240,7 @@ mod tests {
             assert_eq!(
                 [80, 443].map(|port| blocks(
                     &all,
-                    Connection { port, origin: Origin::Internet, version: IpVersion::V4 }
+                    Connection { port, origin: Origin::Internet, version: IpVersion::V4, datagram: None }
                 )),
                 expected,
                 "{policy} {rules}"

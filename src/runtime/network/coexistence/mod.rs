@@ -1,5 +1,6 @@
 //! Inspects the host's other firewalls, and lets containers through them.
 
+pub(super) mod datagrams;
 pub(super) mod firewalld;
 pub(super) mod foreign;
 pub(super) mod inbound;

@@ -1,8 +1,9 @@
-//! Evaluates another program's nftables chain, such as firewalld's, for a new TCP connection.
+//! Evaluates another program's nftables chain, such as firewalld's, for a new connection.
 //!
 //! The rules are read in the format of libnftables-json(5). As in `inbound`, a condition that is not understood
 //! counts in favour of the connection.
 
+use super::datagrams::{Datagram, is_multicast};
 use super::inbound::{Applies, IpVersion, JUMPS_MAX, Origin, Verdict};
 use crate::network::nft::HookedChain;
 use serde_json::Value;
@@ -10,28 +11,49 @@ use std::io;
 use std::process::{Command, Stdio};
 
 #[derive(Clone, Copy)]
-pub(in crate::network) struct Connection {
+pub(in crate::network) struct Connection<'a> {
     pub port: u16,
     pub origin: Origin,
     pub version: IpVersion,
+    /// `None` for TCP.
+    pub datagram: Option<Datagram<'a>>,
+}
+
+impl Connection<'_> {
+    pub fn protocol(self) -> &'static str {
+        if self.datagram.is_some() { "udp" } else { "tcp" }
+    }
+
+    /// The verdict on a datagram opens a port, so a rule that is not understood counts only if it names that port.
+    pub fn settle(self, applies: Applies, names_ports: bool) -> Applies {
+        if applies == Applies::Maybe && self.datagram.is_some() && !names_ports {
+            Applies::No
+        } else {
+            applies
+        }
+    }
 }
 
 /// Whether the chain certainly drops or rejects the connection. False if `nft` is not installed.
 pub(in crate::network) fn blocks(
     chain: &HookedChain,
     family: &str,
-    connection: Connection,
+    connection: Connection<'_>,
 ) -> io::Result<bool> {
-    let Some(listing) = list_table(family, &chain.table)? else { return Ok(false) };
+    Ok(list_table(family, &chain.table)?.is_some_and(|listing| blocks_in(&listing, chain, connection)))
+}
+
+/// As [`blocks`], for a table that is listed already.
+pub(super) fn blocks_in(listing: &Value, chain: &HookedChain, connection: Connection<'_>) -> bool {
     let table = Table { objects: elements(&listing["nftables"]), connection };
     if table.all("table").any(|it| elements(&it["flags"]).iter().any(|flag| flag == "dormant")) {
-        return Ok(false);
+        return false;
     }
-    Ok(table.evaluate(&chain.name, 0).map_or(chain.drops_by_default, |verdict| verdict == Verdict::Drop))
+    table.evaluate(&chain.name, 0).map_or(chain.drops_by_default, |verdict| verdict == Verdict::Drop)
 }
 
 /// `None` without `nft`, or if it cannot list the table, which may just have been deleted.
-fn list_table(family: &str, table: &str) -> io::Result<Option<Value>> {
+pub(super) fn list_table(family: &str, table: &str) -> io::Result<Option<Value>> {
     // A service's PATH may lack the sbin directories.
     for program in ["nft", "/usr/sbin/nft"] {
         match Command::new(program)
@@ -49,7 +71,7 @@ fn list_table(family: &str, table: &str) -> io::Result<Option<Value>> {
 
 struct Table<'a> {
     objects: &'a [Value],
-    connection: Connection,
+    connection: Connection<'a>,
 }
 
 impl Table<'_> {
@@ -87,6 +109,7 @@ impl Table<'_> {
         let Some((last, conditions)) = statements.split_last() else { return Vec::new() };
         let names_ports = conditions.iter().any(|it| it["match"]["left"]["payload"]["field"] == "dport");
         let applies = conditions.iter().map(|it| self.applies(it, names_ports)).min().unwrap_or(Applies::Yes);
+        let applies = self.connection.settle(applies, names_ports);
 
         let mut actions = Vec::new();
         match last.get("vmap") {
@@ -107,7 +130,7 @@ impl Table<'_> {
         }
         let condition = &statement["match"];
         let left = &condition["left"];
-        let headers = ["ether", self.connection.version.keyword(), "tcp", "th"];
+        let headers = ["ether", self.connection.version.keyword(), self.connection.protocol(), "th"];
         if left["payload"]["protocol"].as_str().is_some_and(|header| !headers.contains(&header)) {
             return Applies::No;
         }
@@ -127,13 +150,15 @@ impl Table<'_> {
         let value = value.pointer("/elem/val").unwrap_or(value);
         let text = value.as_str().unwrap_or_default();
         let selector = &left[kind_of(left)];
-        let Connection { port, origin, version } = self.connection;
+        let Connection { port, origin, version, datagram } = self.connection;
+        let protocol = self.connection.protocol();
+        let number = if datagram.is_some() { libc::IPPROTO_UDP } else { libc::IPPROTO_TCP };
 
         let holds = match selector["field"].as_str().or(selector["key"].as_str()).unwrap_or_default() {
             "dport" => {
                 let bounds = elements(value.get("range").unwrap_or(value));
                 let port = Some(u64::from(port));
-                selector["protocol"] != "udp"
+                (selector["protocol"] == protocol || selector["protocol"] == "th")
                     && (bounds.first().and_then(Value::as_u64)..=bounds.last().and_then(Value::as_u64))
                         .contains(&port)
             }
@@ -142,8 +167,14 @@ impl Table<'_> {
             "l4proto" | "protocol" | "nexthdr" | "nfproto" => match text {
                 "ip" | "ipv4" => version == IpVersion::V4,
                 "ip6" | "ipv6" => version == IpVersion::V6,
-                _ => text == "tcp" || *value == libc::IPPROTO_TCP,
+                _ => text == protocol || *value == number,
             },
+            "iif" | "iifname" if datagram.is_some() => datagram.is_some_and(|it| it.arrives_on(text)),
+            "saddr" if datagram.is_some() => match datagram.zip(network_text(value)) {
+                Some((datagram, network)) => datagram.is_from(&network),
+                None => return Applies::Maybe,
+            },
+            "daddr" if datagram.is_some() && is_multicast(text) => false,
             "iif" | "iifname" if origin.never_arrives_on(text) => false,
             // A port that is opened only to some addresses, such as those of a CDN, is open on purpose.
             "saddr" if !names_ports && origin == Origin::Internet => false,
@@ -159,6 +190,14 @@ impl Table<'_> {
         };
         let named = self.all("set").chain(self.all("map")).find(|set| set["name"] == name);
         named.map(|set| elements(&set["elem"])).unwrap_or_default()
+    }
+}
+
+/// An address or a prefix, as in `192.0.2.0/24`.
+pub(super) fn network_text(value: &Value) -> Option<String> {
+    match value.get("prefix") {
+        Some(prefix) => Some(format!("{}/{}", prefix["addr"].as_str()?, prefix["len"])),
+        None => value.as_str().map(str::to_owned),
     }
 }
 

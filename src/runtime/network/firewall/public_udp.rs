@@ -1,11 +1,16 @@
 //! Public UDP ports: DNAT from every IPv4 address of the host to a container. The table outlives the node process.
+//!
+//! A sender that the host's firewall does not admit to a guarded port gets no DNAT, and so meets that firewall.
 
+use crate::network::coexistence::datagrams::{Admission, Firewall};
 use crate::network::conntrack::{self, Flow};
 use crate::network::host::Host;
 use crate::network::netlink::Socket;
 use crate::network::nft::{self, Base, Batch, Chain, Elements, Family, Hook, Map};
 use crate::network::rule::{Layer, Rule, Side, place_key};
+use crate::network::rules::IPV4_SOURCE;
 use crate::network::{Proto, Warning, links};
+use ipnet::Ipv4Net;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::{fs, io};
@@ -13,13 +18,16 @@ use std::{fs, io};
 const PORTS: Map = Map { name: "ports", key_types: &[Map::PORT], value_types: &[Map::ADDRESS, Map::PORT] };
 
 type Ports = BTreeMap<u16, SocketAddrV4>;
+type Admissions = BTreeMap<u16, Vec<Admission>>;
 
 #[derive(Debug, Default)]
 pub struct PublicUdp {
     /// `None` until the first routing table.
     wanted: Option<Ports>,
+    /// For each port that obeys the host's firewall, as of the last reading of that.
+    admissions: Admissions,
     /// `None` if the kernel's table is unknown.
-    written: Option<Ports>,
+    written: Option<(Ports, Admissions)>,
 }
 
 pub fn table_name(main_table: &str) -> String {
@@ -27,15 +35,53 @@ pub fn table_name(main_table: &str) -> String {
 }
 
 impl PublicUdp {
-    pub fn apply(&mut self, host: &Host, wanted: &Ports) -> io::Result<()> {
+    pub fn apply(&mut self, host: &Host, wanted: &Ports, guarded: &BTreeSet<u16>) -> io::Result<()> {
         self.wanted = Some(wanted.clone());
-        self.repair(host).map(drop)
+        if !self.admissions.keys().eq(guarded) {
+            self.admissions = guarded.iter().map(|port| (*port, Vec::new())).collect();
+            if let Some(warning) = self.read_firewall() {
+                tracing::warn!("{}", warning.message);
+            }
+        }
+        self.publish(host).map(drop)
+    }
+
+    /// Follows the host's firewall, and restores the table.
+    pub fn repair(&mut self, host: &Host) -> io::Result<Vec<Warning>> {
+        let unreadable = self.read_firewall();
+        let mut warnings = self.publish(host)?;
+        warnings.extend(unreadable);
+        Ok(warnings)
+    }
+
+    /// While the firewall cannot be read, a port keeps its senders, and a new one has none.
+    fn read_firewall(&mut self) -> Option<Warning> {
+        if self.admissions.is_empty() {
+            return None;
+        }
+
+        let firewall = Firewall::read();
+        for (port, admissions) in &mut self.admissions {
+            match &firewall {
+                Ok(firewall) => *admissions = firewall.admissions(*port),
+                Err(_) if admissions.is_empty() => {
+                    admissions.push(Admission {
+                        interface: None,
+                        source: Ipv4Net::default(),
+                        is_admitted: false,
+                    });
+                }
+                Err(_) => {}
+            }
+        }
+        let error = firewall.err()?;
+        Some(Warning { message: format!("public UDP ports cannot follow the host's firewall: {error}") })
     }
 
     /// Publishes the wanted ports, except those that a program of the host uses. Returns a warning for each of those.
-    pub fn repair(&mut self, host: &Host) -> io::Result<Vec<Warning>> {
+    fn publish(&mut self, host: &Host) -> io::Result<Vec<Warning>> {
         let Some(mut ports) = self.wanted.clone() else { return Ok(Vec::new()) };
-        if ports.is_empty() && self.written.as_ref().is_some_and(Ports::is_empty) {
+        if ports.is_empty() && self.written.as_ref().is_some_and(|(written, _)| written.is_empty()) {
             return Ok(Vec::new());
         }
 
@@ -53,8 +99,10 @@ impl PublicUdp {
         let exists = !nft::rules(&mut socket, Family::Ipv4 as u8, &table)?.is_empty();
         let written = self.written.take();
         if exists || !ports.is_empty() {
-            if !exists || written.as_ref() != Some(&ports) {
-                write(&mut socket, host, &ports)?;
+            let is_current =
+                written.is_some_and(|(old, admitted)| old == ports && admitted == self.admissions);
+            if !exists || !is_current {
+                write(&mut socket, host, &ports, &self.admissions)?;
                 tracing::info!(?ports, "changed the public UDP ports");
             }
 
@@ -66,12 +114,12 @@ impl PublicUdp {
             }
         }
 
-        self.written = Some(ports);
+        self.written = Some((ports, self.admissions.clone()));
         Ok(warnings)
     }
 }
 
-fn write(socket: &mut Socket, host: &Host, ports: &Ports) -> io::Result<()> {
+fn write(socket: &mut Socket, host: &Host, ports: &Ports, admissions: &Admissions) -> io::Result<()> {
     let mut batch = Batch::new(Family::Ipv4, &table_name(&host.table));
     batch.recreate();
     batch.add_map(PORTS);
@@ -81,15 +129,33 @@ fn write(socket: &mut Socket, host: &Host, ports: &Ports) -> io::Result<()> {
 
     let publish =
         Rule::new().transport_is(Proto::Udp.number()).destination_is_local().lead_by_port(PORTS.name);
-    let from_container = Rule::new().interface_is(Side::In, &host.bridge);
-    let to_loopback = Rule::new().bytes_are(Layer::Network, 16, &[127]);
-    for (name, hook, exempt) in
-        [("prerouting", Hook::Prerouting, from_container), ("output", Hook::Output, to_loopback)]
+    let mut from_outside = vec![Rule::new().interface_is(Side::In, &host.bridge).accept()];
+    for (port, admissions) in admissions {
+        from_outside.extend(admissions.iter().map(|admission| admission_rule(*port, admission)));
+    }
+    let from_host = vec![Rule::new().bytes_are(Layer::Network, 16, &[127]).accept()];
+
+    for (name, hook, mut rules) in
+        [("prerouting", Hook::Prerouting, from_outside), ("output", Hook::Output, from_host)]
     {
-        let base = Some(Base { kind: "nat", hook, priority: -100 });
-        batch.add_chain(&Chain { name, base, rules: vec![exempt.accept(), publish.clone()] });
+        rules.push(publish.clone());
+        batch.add_chain(&Chain { name, base: Some(Base { kind: "nat", hook, priority: -100 }), rules });
     }
     batch.commit(socket)
+}
+
+fn admission_rule(port: u16, Admission { interface, source, is_admitted }: &Admission) -> Rule {
+    let mut rule = Rule::new();
+    if let Some(name) = interface {
+        rule = rule.interface_is(Side::In, name);
+    }
+
+    let (layer, offset) = IPV4_SOURCE;
+    let rule = rule
+        .masked_bytes_are(layer, offset, source.netmask().octets(), source.network().octets())
+        .transport_is(Proto::Udp.number())
+        .bytes_are(Layer::Transport, 2, &port.to_be_bytes());
+    if *is_admitted { rule.destination_is_local().lead_by_port(PORTS.name) } else { rule.accept() }
 }
 
 /// Whether the flow keeps a steady sender from the port's present destination. NAT sees only a flow's first packet.

@@ -333,6 +333,7 @@ impl Api {
         state.resolve_shared_volumes(app, &mut spec)?;
         let changed = if input.changes_only_settings { current } else { None };
         state.settle_task_volumes(&mut spec, changed.map(|release| &**release));
+        state.settle_udp_ports(app, &mut spec);
         state.settle_page_protection(app, &mut spec, changed.map(|release| &*release.spec));
 
         Arc::make_mut(&mut spec.metadata).file_variables = file_variables;
@@ -460,6 +461,7 @@ fn proposed_spec(
         isolates_rehearsal: input.declared.metadata.isolates_rehearsal,
         file_variables: input.declared.metadata.file_variables.clone(),
         protects_pages: input.declared.metadata.protects_pages,
+        guarded_udp: input.declared.metadata.guarded_udp.clone(),
         job_processes: input.declared.metadata.job_processes.clone(),
         ..Metadata::default()
     };

@@ -53,6 +53,9 @@ const CHECKS: &[Check] = &[
     of_one_app("unencrypted-password", |it| it.warn(it.spec().and_then(passwords::warning))),
     of_one_app(code::EXPOSED_ROUTE, exposed),
     of_one_app(code::ANONYMOUS_ACCESS, |it| it.warn(it.inspection.open_routes.clone())),
+    of_one_app(code::UDP_PORT, |it| {
+        it.warn(it.spec().map(|spec| it.state.udp_warnings(spec)).unwrap_or_default())
+    }),
     of_one_app("lost-files", |it| it.warn(it.inspection.layer_files.clone())),
     of_one_app("killed", killed),
     of_one_app("shared-resource", |it| it.warn(it.state.environment_warning(it.app))),

@@ -35,7 +35,7 @@ pub(in crate::manifest::parser) fn read(field: &Field<'_>) -> Option<BTreeMap<u1
 }
 
 /// Call after the processes have been read into `spec`.
-pub(in crate::manifest::parser) fn check(top: &Section<'_>, spec: &AppSpec, notes: &mut Vec<String>) {
+pub(in crate::manifest::parser) fn check(top: &Section<'_>, spec: &AppSpec) {
     let mut owners = BTreeMap::new();
     for (name, process) in &spec.processes {
         for port in process.container.public_udp.keys() {
@@ -47,13 +47,6 @@ pub(in crate::manifest::parser) fn check(top: &Section<'_>, spec: &AppSpec, note
                 ));
             }
         }
-    }
-
-    if !owners.is_empty() {
-        let ports = Vec::from_iter(owners.keys().map(u16::to_string)).join(", ");
-        notes.push(format!(
-            "warning: public UDP ({ports}) bypasses ufw and firewalld on the nodes that run the app"
-        ));
     }
 }
 

@@ -52,6 +52,7 @@ pub(crate) mod routes {
     pub mod site_files;
     pub mod sticky;
     pub mod taken_names;
+    pub mod udp_ports;
 }
 pub(crate) mod safety {
     pub mod capacity;
@@ -110,6 +111,7 @@ const RULES: &[Rule] = &[
     of_source(code::EXPOSED_ROUTE, WITH_SOURCE, routes::exposed::check),
     of_source("rejected-host", &[Deploy, Edit], routes::health_hosts::check).with_image(),
     of_source("taken-name", &[Deploy], routes::taken_names::check),
+    of_source(code::UDP_PORT, &[Deploy, Edit], routes::udp_ports::check),
     of_source("consequence", WITH_SOURCE, notices::consequences::check),
     of_source("unexpanded-variable", WITH_SOURCE, notices::unexpanded_variables::check),
     of_release(code::REMOVED_ROUTE, &[Deploy, Rollback], routes::removed::check),
