@@ -24,7 +24,7 @@ use super::links;
 use super::netlink::Socket;
 use super::nft::{self, Chain, Family, Table};
 use super::records::Records;
-use super::rules::{self, Facts, MEMBER_LISTENERS, MEMBERS, PORTS, SERVED};
+use super::rules::{self, Facts, MEMBER_LISTENERS, MEMBERS, SERVED};
 use super::source_filter::{SourceFilter, is_unsupported};
 use super::subnet::{Subnet, mac_of};
 use super::{Attachment, Config, Error, Inside, Proto, kernel};
@@ -102,6 +102,7 @@ impl Host {
             let mut slots = recorded;
             slots.extend(host.connected_slots()?);
             host.put_tables(slots.into_iter().collect())?;
+            host.copy_sets_to_ipv6().map_err(kernel(format!("write the nftables tables {}", host.table)))?;
             host.repair_surroundings();
             links::set_up(&mut socket, host.bridge_index).map_err(kernel(format!("bring {bridge} up")))?;
             host.add_routes()?;
@@ -155,6 +156,16 @@ impl Host {
             inside: Mutex::new(Redirects { to: config.inside, relays_local, ..Redirects::default() }),
             known_bridges: Mutex::default(),
         })
+    }
+
+    /// An earlier version has filled only the IPv4 sets, and its limits must hold until this process knows them.
+    fn copy_sets_to_ipv6(&self) -> io::Result<()> {
+        let mut socket = Socket::netfilter()?;
+        let limited = nft::addresses_in(&mut socket, Family::Inet, &self.table, egress::LIMITED)?;
+        let members =
+            nft::addresses_in(&mut socket, Family::Inet, &self.table, MEMBERS)?.into_iter().collect();
+        let sets = [egress::ipv6_set(Some(limited)), super::ipv6::nat64_member_set(Some(&members))];
+        nft::refill_sets(&mut socket, Family::Inet, &self.table, &sets)
     }
 
     pub fn attachment(&self, slot: u32) -> Attachment {
@@ -229,9 +240,9 @@ impl Host {
 
     /// Writes the set of the other nodes' addresses.
     pub fn set_members(&self, members: BTreeSet<Ipv4Addr>) -> Result<(), Error> {
-        let keys = rules::member_keys(&members);
+        let sets = rules::member_sets(Some(&members));
         self.inside().members = Some(members);
-        nft::set_elements(&mut netfilter()?, Family::Inet, &self.table, MEMBERS, &keys)
+        nft::refill_sets(&mut netfilter()?, Family::Inet, &self.table, &sets)
             .map_err(kernel("write the other nodes' addresses"))
     }
 
@@ -398,8 +409,8 @@ impl Host {
             return Ok(());
         }
 
-        let key = rules::owner_of_port(&self.veth_prefix, &self.layout(), slot);
-        nft::add_elements(&mut netfilter()?, Family::Bridge, &self.table, PORTS, &[key])
+        let elements = rules::owner_of_port(&self.veth_prefix, &self.layout(), slot);
+        nft::add_elements(&mut netfilter()?, Family::Bridge, &self.table, &elements)
             .map_err(kernel(format!("admit {}{slot} to the network", self.veth_prefix)))
     }
 
@@ -408,8 +419,8 @@ impl Host {
             return Ok(());
         }
 
-        let key = rules::owner_of_port(&self.veth_prefix, &self.layout(), slot);
-        nft::delete_element(&mut netfilter()?, Family::Bridge, &self.table, PORTS, &key)
+        let elements = rules::owner_of_port(&self.veth_prefix, &self.layout(), slot);
+        nft::delete_elements(&mut netfilter()?, Family::Bridge, &self.table, &elements)
             .map_err(kernel(format!("dismiss {}{slot} from the network", self.veth_prefix)))
     }
 

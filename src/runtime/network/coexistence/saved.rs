@@ -1,11 +1,9 @@
 //! Finds a node's tables in the firewall files that the host loads at boot.
 //!
-//! `nft list ruleset` prints them, but `nft` cannot load them. A file is one transaction, so the host's own rules
-//! would be lost too.
-//!
-//! The lookups that its syntax lacks could be rewritten, but two obstacles would remain. The direct path's chains
-//! hook into veths, which do not exist at boot, and Debian 12's kernel refuses such a chain. And while a node or a
-//! container runs, the kernel lets no other program write the isolation table, so a reload would fail as well.
+//! `nft list ruleset` prints them, and `nft` can load that at a boot, except in two cases. The direct path's chains
+//! hook into veths, which do not exist yet, and an older kernel such as Debian 12's refuses such a chain. And while a
+//! node or a container runs, the kernel lets no other program write the isolation table, so a reload fails. A file is
+//! one transaction, so the host's own rules are then not loaded either.
 
 use super::foreign::Warning;
 use std::collections::BTreeSet;
@@ -51,8 +49,8 @@ fn inspect_below(etc: &Path) -> Vec<Warning> {
 
     let warning = |path: PathBuf| Warning {
         message: format!(
-            "{0} has nodectl's tables, which nft cannot load, so the host will have no firewall after its next boot; \
-             remove them with: sed -i '{REMOVE_TABLES}' '{0}'",
+            "{0} has nodectl's tables, so nft cannot load it while nodectl runs, and an older kernel may boot \
+             without the firewall; remove them with: sed -i '{REMOVE_TABLES}' '{0}'",
             path.display()
         ),
     };

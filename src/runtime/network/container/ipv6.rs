@@ -23,6 +23,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// fd6e:6f64:6563::/96. With such a unique local source, resolvers prefer IPv4 where a host has both.
 pub const PREFIX: [u8; 12] = nodectl_model::outside::guard::CONTAINER_PREFIX_V6;
+const NAT64: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
+const NAT64_MEMBERS: &str = "nat64_members";
 pub const SOURCE: (Layer, u32) = (Layer::Network, 8);
 pub const DESTINATION: (Layer, u32) = (Layer::Network, 24);
 /// The set of the other nodes' addresses.
@@ -88,7 +90,7 @@ impl Ipv6 {
 }
 
 /// The place of the IPv4 address within an IPv6 address.
-pub fn embedded((layer, offset): (Layer, u32)) -> (Layer, u32) {
+fn embedded((layer, offset): (Layer, u32)) -> (Layer, u32) {
     (layer, offset + 12)
 }
 
@@ -105,14 +107,24 @@ pub fn member_set(members: Option<&BTreeSet<Ipv6Addr>>) -> Set {
     Set { name: MEMBERS, key_types: &[8], key_len: 16, elements }
 }
 
+/// The IPv4 addresses of the other nodes, as NAT64 reaches them. Without `members`, the set keeps its elements.
+pub fn nat64_member_set(members: Option<&BTreeSet<Ipv4Addr>>) -> Set {
+    embedding_set(NAT64_MEMBERS, NAT64, members.map(|all| all.iter().copied().collect()))
+}
+
+/// A set of IPv4 addresses behind `prefix`. nft cannot load a rule that looks up only a part of an IPv6 address.
+pub fn embedding_set(name: &'static str, prefix: [u8; 12], addresses: Option<Vec<Ipv4Addr>>) -> Set {
+    let key = |address: &Ipv4Addr| [&prefix[..], &address.octets()[..]].concat();
+    Set { name, key_types: &[8], key_len: 16, elements: addresses.map(|all| all.iter().map(key).collect()) }
+}
+
 /// Containers reach the public ports of nodes only over IPv4.
 pub fn blocked_destinations() -> Vec<Rule> {
-    const NAT64: [u8; 12] = [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0];
     let to = |prefix: &[u8]| Rule::new().ipv6_only().bytes_are(DESTINATION.0, DESTINATION.1, prefix);
 
     let mut rules = Vec::from(METADATA.map(|address| to(&address.octets()).reject()));
     rules.push(Rule::new().ipv6_only().ipv6_address_in_set(DESTINATION, MEMBERS).reject());
-    rules.push(to(&NAT64).address_in_set(embedded(DESTINATION), crate::network::rules::MEMBERS).reject());
+    rules.push(Rule::new().ipv6_only().ipv6_address_in_set(DESTINATION, NAT64_MEMBERS).reject());
     rules
 }
 

@@ -5,7 +5,7 @@
 
 use crate::network::netlink::Socket;
 use crate::network::nft::{self, Batch, Elements, Family, Map};
-use crate::network::rule::{ACK, Layer, Rule, SYN};
+use crate::network::rule::{ACK, Layer, Rule, SYN, link_key};
 use crate::network::rules::{
     ARP_SENDER_ADDRESS, ETHERTYPE_ARP, ETHERTYPE_IPV4, IPV4_DESTINATION, IPV4_SOURCE,
 };
@@ -17,7 +17,7 @@ use std::net::Ipv4Addr;
 const CALLS: Map = Map {
     name: "calls",
     key_types: &[Map::INTERFACE, Map::ADDRESS, Map::ADDRESS],
-    value_types: &[Map::INTERFACE],
+    value_types: &[Map::INTEGER],
 };
 /// Has the opposite direction, in which no connection may start.
 const REPLIES: Map = Map { name: "replies", ..CALLS };
@@ -112,10 +112,7 @@ fn rules() -> [Rule; 4] {
 /// The elements of [`CALLS`] and [`REPLIES`].
 fn elements<'a>(calls: impl Iterator<Item = &'a (Port, Port)>) -> [Elements; 2] {
     let element = |(source, link_in): Port, (destination, link_out): Port| {
-        (
-            [link_in.to_ne_bytes(), source.octets(), destination.octets()].concat(),
-            link_out.to_ne_bytes().to_vec(),
-        )
+        ([link_key(link_in), source.octets(), destination.octets()].concat(), link_out.to_ne_bytes().to_vec())
     };
     let (forth, back) =
         calls.map(|(caller, callee)| (element(*caller, *callee), element(*callee, *caller))).unzip();

@@ -1,6 +1,6 @@
 //! Firewall rules that limit containers to given outside networks. Pure.
 //!
-//! The rules never change; two sets hold the limits, so an update is one transaction and outlives the
+//! The rules never change; sets hold the limits, so an update is one transaction and outlives the
 //! node process. A packet of a limited container costs one hash lookup for each prefix length,
 //! however many containers and networks there are. Other containers pay for one lookup.
 
@@ -17,7 +17,8 @@ pub type EgressLimits = BTreeMap<Ipv4Addr, Vec<Ipv4Net>>;
 
 const CHAIN: &str = "egress";
 /// The addresses of limited containers.
-const LIMITED: &str = "egress_limited";
+pub(in crate::network) const LIMITED: &str = "egress_limited";
+const LIMITED_IPV6: &str = "egress_limited_ipv6";
 /// Triples of a container's address, a network's address and its mask.
 const ALLOWED: &str = "egress_allowed";
 /// The number of nft's type `ipv4_addr`.
@@ -30,7 +31,7 @@ pub(in crate::network) fn jump() -> Rule {
 
 /// As [`jump`]. A limit lists only IPv4 networks, so the chain rejects these packets.
 pub(in crate::network) fn jump_ipv6() -> Rule {
-    Rule::new().ipv6_only().address_in_set(ipv6::embedded(ipv6::SOURCE), LIMITED).jump(CHAIN)
+    Rule::new().ipv6_only().ipv6_address_in_set(ipv6::SOURCE, LIMITED_IPV6).jump(CHAIN)
 }
 
 /// An allowed packet returns to the calling chain, so a limit never opens what that chain blocks.
@@ -46,7 +47,7 @@ pub(in crate::network) fn chain() -> Chain {
 }
 
 /// Without `limits`, the sets keep the elements that they have in the kernel.
-pub(in crate::network) fn sets(limits: Option<&EgressLimits>) -> [Set; 2] {
+pub(in crate::network) fn sets(limits: Option<&EgressLimits>) -> [Set; 3] {
     let limited = limits.map(|limits| limits.keys().map(|address| address.octets().to_vec()).collect());
     let allowed = limits.map(|limits| {
         let pairs =
@@ -58,5 +59,11 @@ pub(in crate::network) fn sets(limits: Option<&EgressLimits>) -> [Set; 2] {
     [
         Set { name: LIMITED, key_types: &[ADDRESS], key_len: 4, elements: limited },
         Set { name: ALLOWED, key_types: &[ADDRESS; 3], key_len: 12, elements: allowed },
+        ipv6_set(limits.map(|limits| limits.keys().copied().collect())),
     ]
+}
+
+/// The IPv6 addresses of the `limited` containers.
+pub(in crate::network) fn ipv6_set(limited: Option<Vec<Ipv4Addr>>) -> Set {
+    ipv6::embedding_set(LIMITED_IPV6, ipv6::PREFIX, limited)
 }

@@ -30,8 +30,9 @@ use crate::network::{Inside, Proto};
 use nodectl_model::routes::internal::range;
 use nodectl_model::routes::{clients, instances};
 
-/// The set, in the bridge table, of each port's allowed MAC and IP address.
-pub const PORTS: &str = "ports";
+/// The sets, in the bridge table, of each port's allowed MAC and IP address.
+const PORTS: &str = "ports";
+const IPV6_PORTS: &str = "ipv6_ports";
 /// The set, in the inet table, of other bridges that hold containers or virtual machines.
 pub const OTHER_BRIDGES: &str = "other_bridges";
 /// The set, in the inet table, of app addresses and ports that are served.
@@ -149,10 +150,11 @@ pub fn isolation_table(facts: &Facts, forwarding: Option<&Table>) -> Table {
     table
 }
 
-/// The element of [`PORTS`] that allows traffic from the container in `slot`.
-pub fn owner_of_port(veth_prefix: &str, layout: &Layout, slot: u32) -> Vec<u8> {
+/// The elements that allow traffic from the container in `slot`, each with the name of its set.
+pub fn owner_of_port(veth_prefix: &str, layout: &Layout, slot: u32) -> [(&'static str, Vec<u8>); 2] {
     let address = layout.address(slot);
-    port_key(&format!("{veth_prefix}{slot}"), mac_of(address), address.octets())
+    let key = |octets: &[u8]| port_key(&format!("{veth_prefix}{slot}"), mac_of(address), octets);
+    [(PORTS, key(&address.octets())), (IPV6_PORTS, key(&[&ipv6::PREFIX[..], &address.octets()[..]].concat()))]
 }
 
 /// Whether an interface of this name is a bridge of another node's, of Docker's or the like.
@@ -178,36 +180,34 @@ fn bridge_table(facts: &Facts) -> Table {
         name: "from_container",
         base: None,
         rules: vec![
-            Rule::new().ethertype_is(ETHERTYPE_IPV4).port_owns(ETHERNET_SOURCE, IPV4_SOURCE, PORTS).accept(),
+            Rule::new()
+                .ethertype_is(ETHERTYPE_IPV4)
+                .port_owns(ETHERNET_SOURCE, IPV4_SOURCE, 4, PORTS)
+                .accept(),
             Rule::new()
                 .ethertype_is(ETHERTYPE_ARP)
                 .bytes_are(Layer::Network, 0, &arp_over_ethernet)
-                .port_owns(ETHERNET_SOURCE, ARP_SENDER_ADDRESS, PORTS)
-                .port_owns(ARP_SENDER_MAC, ARP_SENDER_ADDRESS, PORTS)
+                .port_owns(ETHERNET_SOURCE, ARP_SENDER_ADDRESS, 4, PORTS)
+                .port_owns(ARP_SENDER_MAC, ARP_SENDER_ADDRESS, 4, PORTS)
                 .accept(),
             Rule::new()
                 .ethertype_is(ETHERTYPE_IPV6)
-                .bytes_are(ipv6::SOURCE.0, ipv6::SOURCE.1, &ipv6::PREFIX)
-                .port_owns(ETHERNET_SOURCE, ipv6::embedded(ipv6::SOURCE), PORTS)
+                .port_owns(ETHERNET_SOURCE, ipv6::SOURCE, 16, IPV6_PORTS)
                 .accept(),
             // VLAN tags and spoofed frames.
             Rule::new().drop(),
         ],
     };
 
-    let ports = Set {
-        name: PORTS,
-        key_types: &[41, 9, 7],
-        key_len: 28,
-        elements: Some(
-            facts.slots.iter().map(|slot| owner_of_port(facts.veth_prefix, &facts.layout, *slot)).collect(),
-        ),
-    };
+    let owners = facts.slots.iter().map(|slot| owner_of_port(facts.veth_prefix, &facts.layout, *slot));
+    let (ipv4_keys, ipv6_keys) = owners.map(|[(_, ipv4), (_, ipv6)]| (ipv4, ipv6)).unzip();
+    let ports = Set { name: PORTS, key_types: &[41, 9, 7], key_len: 28, elements: Some(ipv4_keys) };
+    let ipv6_ports = Set { name: IPV6_PORTS, key_types: &[41, 9, 8], key_len: 40, elements: Some(ipv6_keys) };
 
     Table {
         family: Family::Bridge,
         name: facts.table.to_owned(),
-        sets: vec![ports],
+        sets: vec![ports, ipv6_ports],
         chains: vec![prerouting, from_container],
     }
 }
@@ -236,9 +236,6 @@ fn isolation_sets(facts: &Facts) -> Vec<Set> {
         elements: Some(facts.other_bridges.iter().map(|name| interface_key(name)).collect()),
     };
 
-    let members =
-        Set { name: MEMBERS, key_types: &[7], key_len: 4, elements: facts.members.map(member_keys) };
-
     let member_listeners = Set {
         name: MEMBER_LISTENERS,
         key_types: &[7, 13],
@@ -246,9 +243,10 @@ fn isolation_sets(facts: &Facts) -> Vec<Set> {
         elements: facts.member_listeners.map(served_keys),
     };
 
-    [services, other_bridges, members, member_listeners, ipv6::member_set(facts.ipv6_members)]
+    [services, other_bridges, member_listeners, ipv6::member_set(facts.ipv6_members)]
         .into_iter()
         .chain(listener_sets(facts.listeners))
+        .chain(member_sets(facts.members))
         .chain([remote::set(facts.remote_subnets)])
         .collect()
 }
@@ -380,9 +378,10 @@ pub fn served_keys(served: &BTreeSet<SocketAddrV4>) -> Vec<Vec<u8>> {
     served.iter().map(|place| place_key(place.ip().octets(), place.port())).collect()
 }
 
-/// The elements of [`MEMBERS`].
-pub fn member_keys(members: &BTreeSet<Ipv4Addr>) -> Vec<Vec<u8>> {
-    members.iter().map(|address| address.octets().to_vec()).collect()
+/// Without `members`, the sets keep the elements that they have in the kernel.
+pub fn member_sets(members: Option<&BTreeSet<Ipv4Addr>>) -> [Set; 2] {
+    let elements = members.map(|all| all.iter().map(|address| address.octets().to_vec()).collect());
+    [Set { name: MEMBERS, key_types: &[7], key_len: 4, elements }, ipv6::nat64_member_set(members)]
 }
 
 fn input(facts: &Facts) -> Chain {
@@ -571,7 +570,7 @@ mod tests {
     #[test]
     fn a_port_key_pads_each_part_to_whole_registers() {
         let subnet = "10.209.0.0/20".parse().expect("a subnet");
-        let key = owner_of_port("nvtest-", &Layout::new(subnet), 2);
+        let [(_, key), _] = owner_of_port("nvtest-", &Layout::new(subnet), 2);
         assert_eq!(key.len(), 28);
         assert_eq!(&key[..9], b"nvtest-2\0");
         assert_eq!(&key[16..], [0x0a, 0x58, 10, 209, 0, 2, 0, 0, 10, 209, 0, 2]);

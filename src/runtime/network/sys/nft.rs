@@ -1,9 +1,10 @@
 //! Encodes nftables objects as nfnetlink messages: tables, chains, sets (and `rule`s).
 //!
 //! `rules` defines the rules; this file only encodes them (linux/netfilter/nf_tables.h). The `nft` program is
-//! not needed, and it can list the result but not load it again: see `coexistence::saved`.
+//! not needed, but must be able to list the result and load it again: see `hints` and `coexistence::saved`.
 
 mod batch;
+mod hints;
 
 pub use batch::{Batch, Elements, Map};
 use std::io;
@@ -24,10 +25,16 @@ const NEW_RULE: u16 = 6;
 const GET_RULE: u16 = 7;
 const DELETE_RULES: u16 = 8;
 const NEW_SET: u16 = 9;
+const GET_SET: u16 = 10;
+const DELETE_SET: u16 = 11;
 const NEW_ELEMENTS: u16 = 12;
 const GET_ELEMENTS: u16 = 13;
 const DELETE_ELEMENTS: u16 = 14;
 pub const LIST_ELEMENT: u16 = 1;
+/// NFTA_SET_USERDATA
+const SET_HINTS: u16 = 13;
+/// The number of nft's type `ifname`.
+const INTERFACE_NAME: u32 = 41;
 /// NFT_TABLE_F_OWNER, since Linux 5.12.
 const TABLE_OWNER: u32 = 2;
 
@@ -114,8 +121,8 @@ impl ListedRule {
 /// first, and a packet between the two could miss both. Recreating is only the fallback for tables with
 /// another layout (from another version).
 pub fn put(socket: &mut Socket, tables: &[Table]) -> io::Result<()> {
-    let refilled = transact(socket, tables.iter().flat_map(|table| fill(table, Start::Refill)).collect());
-    refilled
+    let refills = tables.iter().flat_map(|table| refill_table(socket, table)).collect();
+    transact(socket, refills)
         .or_else(|_| transact(socket, tables.iter().flat_map(|table| fill(table, Start::Recreate)).collect()))
 }
 
@@ -123,12 +130,33 @@ pub fn put(socket: &mut Socket, tables: &[Table]) -> io::Result<()> {
 /// owns it already, it is refilled as by [`put`].
 pub fn put_owned(socket: &mut Socket, table: &Table, is_owner: bool) -> io::Result<()> {
     socket.discard_pending();
-    if is_owner && transact(socket, fill(table, Start::Refill)).is_ok() {
-        return Ok(());
+    if is_owner {
+        let messages = refill_table(socket, table);
+        if transact(socket, messages).is_ok() {
+            return Ok(());
+        }
     }
 
     socket.discard_pending();
     transact(socket, fill(table, Start::RecreateOwned))
+}
+
+/// Also replaces the sets of interface names that an earlier version has created without their hints.
+fn refill_table(socket: &mut Socket, wanted: &Table) -> Vec<Message> {
+    // A table that does not exist yet has no sets.
+    let listed = socket.dump(message(wanted.family, GET_SET, 0).string(1, &wanted.name)).unwrap_or_default();
+    let sets = listed.iter().filter_map(|payload| payload.get(4..));
+    let without_hints = sets.filter(|set| find(set, SET_HINTS).is_none()).filter_map(|set| find(set, 2));
+    let needs_hints =
+        |name: &String| wanted.sets.iter().any(|set| set.name == *name && set.key_types == [INTERFACE_NAME]);
+
+    let mut messages = Vec::new();
+    for name in without_hints.map(text).filter(needs_hints) {
+        messages.push(message(wanted.family, DELETE_RULES, 0).string(1, &wanted.name));
+        messages.push(message(wanted.family, DELETE_SET, 0).string(1, &wanted.name).string(2, &name));
+    }
+    messages.extend(fill(wanted, Start::Refill));
+    messages
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -144,14 +172,14 @@ pub fn delete(socket: &mut Socket, family: Family, name: &str) -> io::Result<()>
     transact(socket, vec![table(family, NEW_TABLE, CREATE, name), table(family, DELETE_TABLE, 0, name)])
 }
 
+/// Adds each key to the set that is named with it.
 pub fn add_elements(
     socket: &mut Socket,
     family: Family,
     table: &str,
-    set: &str,
-    keys: &[Vec<u8>],
+    keys: &[(&str, Vec<u8>)],
 ) -> io::Result<()> {
-    transact(socket, vec![elements(family, NEW_ELEMENTS, CREATE, table, set, keys)])
+    transact(socket, each_element(family, NEW_ELEMENTS, CREATE, table, keys))
 }
 
 /// Atomically replaces a set's elements.
@@ -171,16 +199,17 @@ pub fn refill_sets(socket: &mut Socket, family: Family, table: &str, sets: &[Set
     transact(socket, filled.flatten().collect())
 }
 
-/// Deletes one element; it is no error if it, its set or its table is gone.
-pub fn delete_element(
+/// The reverse of [`add_elements`]; it is no error if an element, its set or its table is gone.
+pub fn delete_elements(
     socket: &mut Socket,
     family: Family,
     table: &str,
-    set: &str,
-    key: &[u8],
+    keys: &[(&str, Vec<u8>)],
 ) -> io::Result<()> {
-    let message = elements(family, DELETE_ELEMENTS, 0, table, set, &[key.to_vec()]);
-    match transact(socket, vec![message]) {
+    // Add them first, so that one missing element does not keep the others.
+    let mut messages = each_element(family, NEW_ELEMENTS, CREATE, table, keys);
+    messages.extend(each_element(family, DELETE_ELEMENTS, 0, table, keys));
+    match transact(socket, messages) {
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
         other => other,
     }
@@ -309,13 +338,18 @@ fn refill(family: Family, table: &str, set: &str, keys: &[Vec<u8>]) -> Vec<Messa
 fn new_set(table: &Table, set: &Set, id: u32) -> Message {
     // nft packs the types of a concatenated key into six bits each.
     let key_type = set.key_types.iter().fold(0, |all, kind| all << 6 | kind);
-    message(table.family, NEW_SET, CREATE)
+    let created = message(table.family, NEW_SET, CREATE)
         .string(1, &table.name)
         .string(2, set.name)
         .attribute(3, &0_u32.to_be_bytes())
         .attribute(4, &key_type.to_be_bytes())
         .attribute(5, &set.key_len.to_be_bytes())
-        .attribute(10, &id.to_be_bytes())
+        .attribute(10, &id.to_be_bytes());
+    if set.key_types == [INTERFACE_NAME] {
+        created.attribute(SET_HINTS, &hints::interface_names())
+    } else {
+        created
+    }
 }
 
 fn elements(family: Family, kind: u16, flags: u16, table: &str, set: &str, keys: &[Vec<u8>]) -> Message {
@@ -324,6 +358,18 @@ fn elements(family: Family, kind: u16, flags: u16, table: &str, set: &str, keys:
         list.nested(LIST_ELEMENT, Attributes::new().nested(1, key))
     });
     message(family, kind, flags).string(1, table).string(2, set).nested(3, list)
+}
+
+fn each_element(
+    family: Family,
+    kind: u16,
+    flags: u16,
+    table: &str,
+    keys: &[(&str, Vec<u8>)],
+) -> Vec<Message> {
+    keys.iter()
+        .map(|(set, key)| elements(family, kind, flags, table, set, std::slice::from_ref(key)))
+        .collect()
 }
 
 fn new_chain(table: &Table, chain: &Chain) -> Message {

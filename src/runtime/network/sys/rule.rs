@@ -11,6 +11,8 @@ const META_INTERFACE_OUT: u32 = 7;
 const META_NETWORK_PROTOCOL: u32 = 15;
 const META_TRANSPORT_PROTOCOL: u32 = 16;
 const NAME_LEN: usize = 16;
+/// nft lists the index of an existing link as its name, and cannot load that once the link is gone.
+const LINK_BIT: u32 = 1 << 30;
 
 // NFT_CT_*
 const CONNECTION_DIRECTION: u32 = 1;
@@ -109,12 +111,12 @@ impl Rule {
         self.expression("ct", load).mask(&states.to_ne_bytes()).compare(false, &[0; 4])
     }
 
-    /// (incoming interface, six bytes of MAC, four bytes of address) is in the set: see
+    /// (incoming interface, six bytes of MAC, `length` bytes of address) is in the set: see
     /// [`port_key`].
-    pub fn port_owns(self, mac: (Layer, u32), address: (Layer, u32), set: &str) -> Rule {
+    pub fn port_owns(self, mac: (Layer, u32), address: (Layer, u32), length: u32, set: &str) -> Rule {
         self.load_interface(Side::In, REGISTER)
             .load_bytes(mac.0, mac.1, 6, REGISTER + 4)
-            .load_bytes(address.0, address.1, 4, REGISTER + 6)
+            .load_bytes(address.0, address.1, length, REGISTER + 6)
             .in_set(set)
     }
 
@@ -155,13 +157,16 @@ impl Rule {
         self.load_bytes(source.0, source.1, 4, REGISTER)
             .load_bytes(destination.0, destination.1, 4, REGISTER + 1)
             .mask_register(&mask, REGISTER + 1)
-            .put(&mask, REGISTER + 2)
+            .put_mask(destination, mask, REGISTER + 2)
             .in_set(set)
     }
 
     /// (address under `mask`, `mask`) is in the set.
     pub fn subnet_in_set(self, address: (Layer, u32), mask: [u8; 4], set: &str) -> Rule {
-        self.load_bytes(address.0, address.1, 4, REGISTER).mask(&mask).put(&mask, REGISTER + 1).in_set(set)
+        self.load_bytes(address.0, address.1, 4, REGISTER)
+            .mask(&mask)
+            .put_mask(address, mask, REGISTER + 1)
+            .in_set(set)
     }
 
     /// Matches connections that were redirected (DNAT).
@@ -251,9 +256,10 @@ impl Rule {
         self.expression("fib", address_type).compare(true, &u32::from(libc::RTN_LOCAL).to_ne_bytes())
     }
 
-    /// Sends the frame out of the link that the map has for (incoming link, source, destination).
+    /// Sends the frame out of the link that the map has for ([`link_key`] of the incoming link, source, destination).
     pub fn forward_by(self, source: (Layer, u32), destination: (Layer, u32), map: &str) -> Rule {
         self.load_meta(META_INTERFACE_INDEX_IN, REGISTER)
+            .mask_and_flip(&(!LINK_BIT).to_ne_bytes(), &LINK_BIT.to_ne_bytes(), REGISTER)
             .load_bytes(source.0, source.1, 4, REGISTER + 1)
             .load_bytes(destination.0, destination.1, 4, REGISTER + 2)
             .look_up(map)
@@ -332,6 +338,11 @@ impl Rule {
         self.expression("immediate", Attributes::new().be32(1, register).nested(2, data))
     }
 
+    /// Loads a constant as a part of a key. nft has no syntax for that, so it is computed from an address.
+    fn put_mask(self, address: (Layer, u32), mask: [u8; 4], register: u32) -> Rule {
+        self.load_bytes(address.0, address.1, 4, register).mask_and_flip(&[0; 4], &mask, register)
+    }
+
     fn mask(self, mask: &[u8]) -> Rule {
         self.mask_register(mask, REGISTER)
     }
@@ -389,8 +400,13 @@ pub fn interface_key(name: &str) -> Vec<u8> {
     key
 }
 
+/// A link as a part of a key for [`Rule::forward_by`].
+pub fn link_key(index: u32) -> [u8; 4] {
+    (index | LINK_BIT).to_ne_bytes()
+}
+
 /// A key for [`Rule::port_owns`]; each part is padded to whole registers.
-pub fn port_key(interface: &str, mac: [u8; 6], address: [u8; 4]) -> Vec<u8> {
+pub fn port_key(interface: &str, mac: [u8; 6], address: &[u8]) -> Vec<u8> {
     [interface_key(interface), mac.to_vec(), vec![0; 2], address.to_vec()].concat()
 }
 

@@ -215,8 +215,7 @@ fn docker_bridge_created_later_is_added_to_the_block_set() {
     // A program that creates a container bridge also adds rules for it.
     try_run(&scene.host, "nft", "add table ip docker-like");
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
-    // nft does not show names of this set; before, it has no elements.
-    while !others(&scene.host).is_some_and(|set| set.contains("elements")) {
+    while !others(&scene.host).is_some_and(|set| set.contains("br-0123456789ab")) {
         assert!(std::time::Instant::now() < deadline, "the bridge is not known");
     }
 
@@ -285,6 +284,44 @@ fn nft_lists_the_expected_rules() {
     ] {
         assert!(listed.contains(expected), "{expected} is not in\n{listed}");
     }
+}
+
+#[test]
+fn saved_ruleset_loads_at_the_next_boot() {
+    if !super::direct::has_direct_path() {
+        return;
+    }
+    let scene = Scene::with_containers(2);
+    let limits = [(scene.address(0), vec!["192.0.2.0/24".parse().unwrap()])].into();
+    scene.host.with(&scene.network, async move |network| {
+        network.protect_from_flush().await.unwrap();
+        network.set_egress(limits).await.unwrap();
+        network.set_members([WORLD_ADDRESS.parse().unwrap()].into()).await.unwrap();
+    });
+    scene.set_paths(|paths| {
+        paths.callers.get_mut(&scene.address(0)).unwrap().callees.insert(scene.address(1));
+        paths.public_udp.insert(53, SocketAddrV4::new(scene.address(0), 5353));
+        paths.guarded_udp.insert(53);
+    });
+    if try_run(&scene.host, "nft", "add table inet office").is_none() {
+        return;
+    }
+    let file = scene.host.dir.path().join("saved.nft");
+    std::fs::write(&file, try_run(&scene.host, "nft", "list ruleset").unwrap()).unwrap();
+
+    // An older kernel hooks no chain into a link that does not exist.
+    let booted = Host::new();
+    try_run(&booted, "ip", "link add nvt-2 type veth peer name nvt-3");
+    try_run(&booted, "nft", &format!("-f {}", file.display()));
+    try_run(&booted, "ip", "link delete nvt-2");
+
+    let tables = try_run(&booted, "nft", "list tables").unwrap();
+    assert!(tables.contains("table inet office") && tables.contains("table netdev nodectl-t"), "{tables}");
+    let network = Arc::new(booted.open("t"));
+    let mut scene = Scene { host: booted, network, containers: Vec::new() };
+    scene.add("1.1");
+    scene.host.with(&scene.network, async |network| network.set_egress(EgressLimits::new()).await).unwrap();
+    works(&scene.host, &scene.containers[0].0, scene.containers[0].1);
 }
 
 #[test]

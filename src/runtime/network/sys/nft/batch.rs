@@ -2,7 +2,7 @@
 
 use super::{
     Chain, DELETE_CHAIN, DELETE_ELEMENTS, ELEMENTS_PER_MESSAGE, Family, LIST_ELEMENT, NEW_CHAIN,
-    NEW_ELEMENTS, NEW_RULE, NEW_SET, Start, Table, fill, message, new_chain, transact,
+    NEW_ELEMENTS, NEW_RULE, NEW_SET, SET_HINTS, Start, Table, fill, hints, message, new_chain, transact,
 };
 use crate::network::netlink::{APPEND, Attributes, CREATE, Message, Socket};
 use crate::network::rule::Rule;
@@ -19,6 +19,7 @@ pub struct Map {
 
 impl Map {
     // The numbers of nft's data types.
+    pub const INTEGER: u32 = 4;
     pub const ADDRESS: u32 = 7;
     pub const PORT: u32 = 13;
     pub const INTERFACE: u32 = 20;
@@ -69,6 +70,10 @@ impl Batch {
                 .attribute(3, &IS_MAP.to_be_bytes())
                 .attribute(6, &packed(map.value_types))
                 .attribute(7, &length(map.value_types));
+        }
+        if map.key_types == [Map::INTERFACE, Map::ADDRESS, Map::ADDRESS] && map.value_types == [Map::INTEGER]
+        {
+            set = set.attribute(SET_HINTS, &hints::forwarding_map());
         }
         self.messages.push(set);
     }
