@@ -91,7 +91,7 @@ impl HostNetwork {
 }
 
 /// The listeners that a container can address.
-fn public<'a>(listeners: impl Iterator<Item = &'a SocketAddr>) -> BTreeSet<SocketAddrV4> {
+pub(super) fn public<'a>(listeners: impl Iterator<Item = &'a SocketAddr>) -> BTreeSet<SocketAddrV4> {
     let usable = listeners.filter_map(|listener| match listener {
         SocketAddr::V4(listener) if !listener.ip().is_loopback() => Some(*listener),
         _ => None,

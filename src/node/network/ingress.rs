@@ -137,6 +137,13 @@ impl Ingress {
             }
             (StateSource::Server(_), None) => unreachable!("every server has the cluster key"),
         }
+        if let Some(network) = context.network.clone() {
+            spawn(
+                tasks,
+                "trusted node",
+                super::trusted::follow(network, self.supervisor.clone(), configs.clone()),
+            );
+        }
         spawn(tasks, "edge", self.publish(configs));
     }
 

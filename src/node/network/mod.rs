@@ -9,6 +9,7 @@ pub(crate) mod frontend;
 pub(crate) mod ingress;
 pub(crate) mod on_demand;
 pub(crate) mod subnets;
+mod trusted;
 
 use crate::run::Context;
 use crate::state::proxy_progress::ProxyProgress;

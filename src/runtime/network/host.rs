@@ -61,6 +61,7 @@ struct Redirects {
     to: Option<Inside>,
     /// See [`Host::relay_local_addresses`].
     relays_local: bool,
+    own_proxy: BTreeSet<SocketAddrV4>,
     /// `None` until known; the kernel's current set is kept.
     served: Option<BTreeSet<SocketAddrV4>>,
     /// `None` as for `served`.
@@ -217,6 +218,11 @@ impl Host {
         std::mem::replace(&mut inside.to, to) != to
     }
 
+    /// As [`Host::set_inside`], for the listeners of `own_proxy`.
+    pub fn set_own_proxy(&self, listeners: &BTreeSet<SocketAddrV4>) -> bool {
+        std::mem::replace(&mut self.inside().own_proxy, listeners.clone()) != *listeners
+    }
+
     /// Sends connections between this node's containers to the proxy, for a kernel without the direct path. The bridge
     /// answers ARP in their place. Returns true if that is new; the tables must then be rewritten.
     pub fn relay_local_addresses(&self) -> Result<bool, Error> {
@@ -319,6 +325,7 @@ impl Host {
             allowed_gateway_ports: &self.allowed_gateway_ports,
             inside: inside.to,
             relays_local: inside.relays_local,
+            own_proxy: &inside.own_proxy,
             served: inside.served.as_ref(),
             members: inside.members.as_ref(),
             member_listeners: inside.member_listeners.as_ref(),

@@ -33,7 +33,7 @@ use addressing::{cluster, layout, reservations, subnet};
 pub use container::incoming;
 pub(crate) use container::{docker_resolver, loopback};
 use container::{inside, ipv6, on_link};
-use firewall::{egress, forwarding, isolation, public_udp, remote, rules, source_filter, watch};
+use firewall::{egress, forwarding, isolation, own_proxy, public_udp, remote, rules, source_filter, watch};
 use simulation::slow;
 pub use simulation::wires;
 use sys::{conntrack, links, netlink, nft, routes, rule};
@@ -383,6 +383,18 @@ impl Network {
     /// Sets the other nodes' public TCP listeners, which containers may reach.
     pub async fn set_member_listeners(&self, listeners: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
         self.with(move |shared| shared.write_set(|host| host.set_member_listeners(listeners))).await
+    }
+
+    /// Has these listeners take the containers' connections to the same ports of the other nodes.
+    pub async fn set_own_proxy(&self, listeners: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
+        self.with(move |shared| {
+            let firewall = shared.firewall();
+            if !shared.host.set_own_proxy(&listeners) || *firewall == Firewall::TakenAway {
+                return Ok(());
+            }
+            shared.host.put_tables(shared.slots())
+        })
+        .await
     }
 
     /// Sets the ports to which container traffic is redirected.

@@ -24,9 +24,9 @@ const ALLOWED: &str = "egress_allowed";
 /// The number of nft's type `ipv4_addr`.
 const ADDRESS: u32 = 7;
 
-/// Sends the packets of limited containers through [`chain`].
-pub(in crate::network) fn jump() -> Rule {
-    Rule::new().ipv4_only().address_in_set(IPV4_SOURCE, LIMITED).jump(CHAIN)
+/// Sends the packets of limited containers that match `rule` through [`chain`].
+pub(in crate::network) fn jump(rule: Rule) -> Rule {
+    rule.ipv4_only().address_in_set(IPV4_SOURCE, LIMITED).jump(CHAIN)
 }
 
 /// As [`jump`]. A limit lists only IPv4 networks, so the chain rejects these packets.

@@ -17,7 +17,7 @@
 
 use crate::network::egress::{self, EgressLimits};
 use crate::network::layout::Layout;
-use crate::network::{ipv6, remote};
+use crate::network::{ipv6, own_proxy, remote};
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
@@ -87,6 +87,8 @@ pub struct Facts<'a> {
     pub ipv6_members: Option<&'a BTreeSet<Ipv6Addr>>,
     /// This node's public listeners. `None` keeps the current sets.
     pub listeners: Option<&'a BTreeSet<SocketAddrV4>>,
+    /// The listeners that take the containers' requests to the same port of other nodes: see [`own_proxy`].
+    pub own_proxy: &'a BTreeSet<SocketAddrV4>,
     /// `None` keeps the current limits.
     pub egress: Option<&'a EgressLimits>,
     /// The nodes' client-facing ports, which containers may also reach.
@@ -316,7 +318,7 @@ fn apps(facts: &Facts) -> Chain {
         name: "apps",
         // nft's `mangle`: behind conntrack, before `dstnat`.
         base: Some(Base { kind: "filter", hook: Hook::Prerouting, priority: -150 }),
-        rules: vec![
+        rules: [
             Rule::new().connection_is(ESTABLISHED | RELATED).accept(),
             tcp().place_in_set(IPV4_DESTINATION, SERVED).accept(),
             tcp().reset(),
@@ -325,7 +327,10 @@ fn apps(facts: &Facts) -> Chain {
             // So do instance addresses, but on every port.
             to_instances(facts).transport_is(Proto::Tcp.number()).accept(),
             to_instances(facts).reject(),
-        ],
+        ]
+        .into_iter()
+        .chain(own_proxy::limits(facts))
+        .collect(),
     }
 }
 
@@ -341,7 +346,7 @@ fn lead_inside(facts: &Facts) -> Chain {
     let (base, prefix_len) = range();
     let from_container = || Rule::new().interface_is(Side::In, facts.bridge).ipv4_only();
 
-    let mut rules = Vec::new();
+    let mut rules = own_proxy::redirects(facts);
     if let Some(inside) = facts.inside {
         let names = inside.names.map(|(udp, tcp)| [(Proto::Udp, udp), (Proto::Tcp, tcp)]);
         for (proto, port) in names.into_iter().flatten() {
@@ -405,8 +410,9 @@ fn to_node(facts: &Facts) -> Vec<Rule> {
         rules.extend(names.into_iter().flatten());
     }
 
+    rules.extend(own_proxy::arrivals(facts));
     // Egress limits cover the public ports of this node as they cover those of the others.
-    rules.push(egress::jump());
+    rules.push(egress::jump(Rule::new()));
     rules.extend(public_listeners());
     rules.push(Rule::new().reject());
     rules
@@ -463,7 +469,8 @@ pub const METADATA: [Ipv4Addr; 3] = nodectl_model::outside::guard::METADATA_V4;
 
 fn to_world(facts: &Facts) -> Vec<Rule> {
     // An invalid packet would bypass NAT and leak the container's address.
-    let mut rules = vec![Rule::new().connection_is(INVALID).drop(), egress::jump(), egress::jump_ipv6()];
+    let mut rules =
+        vec![Rule::new().connection_is(INVALID).drop(), egress::jump(Rule::new()), egress::jump_ipv6()];
     rules.extend(blocked_destinations(facts));
     rules
 }

@@ -181,3 +181,30 @@ fn the_first_packet_after_an_attachment_arrives() {
         }
     }
 }
+
+#[test]
+fn container_of_a_trusted_node_reaches_its_own_proxy_instead_of_another_node() {
+    if !is_root() {
+        return;
+    }
+    let scene = Scene::with_containers(2);
+    let limits = [(scene.address(1), Vec::new())].into();
+    scene.host.with(&scene.network, async move |network| {
+        network.set_members([WORLD_ADDRESS.parse().unwrap()].into()).await.unwrap();
+        network.set_own_proxy(["0.0.0.0:80".parse().unwrap()].into()).await.unwrap();
+        network.set_egress(limits).await.unwrap();
+    });
+    let other_node = SocketAddr::new(address(WORLD_ADDRESS), 80);
+    let call = |container: usize| {
+        scene.containers[container]
+            .0
+            .run(move || TcpStream::connect_timeout(&other_node, Duration::from_secs(20)))
+    };
+
+    let own = scene.host.space.run(|| TcpListener::bind("0.0.0.0:80")).unwrap();
+    let _open = call(0).expect("the own proxy listens");
+    assert_eq!(own.accept().unwrap().1.ip(), IpAddr::V4(scene.address(0)));
+    assert_eq!(call(1).unwrap_err().kind(), io::ErrorKind::HostUnreachable, "its egress limit holds");
+
+    converse(&scene.host.space, &scene.host.world, other_node.ip(), 80).expect("a balancer on the host");
+}
