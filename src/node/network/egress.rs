@@ -8,7 +8,7 @@ use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_model::routes::policy::Caller;
 use nodectl_runtime::network::{self, EgressLimits, Network};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -38,7 +38,8 @@ struct Containers {
 struct Container {
     address: Ipv4Addr,
     app: AppKey,
-    is_rehearsal: bool,
+    /// Set for a rehearsal: the apps and outside services that it may call.
+    rehearsal_grants: Option<BTreeSet<AppKey>>,
 }
 
 impl Egress {
@@ -58,7 +59,7 @@ impl Egress {
         let mut containers = self.containers();
         for (key, address, caller) in adopted {
             let Some(found) = container(*address, caller) else { continue };
-            if let Some(limit) = saved.get(&found.address).filter(|_| !found.is_rehearsal) {
+            if let Some(limit) = saved.get(&found.address).filter(|_| found.rehearsal_grants.is_none()) {
                 containers.limits.insert(found.app.clone(), limit.clone());
             }
             containers.running.insert(key.clone(), found);
@@ -133,10 +134,12 @@ impl Egress {
             }
         };
 
-        // Another node would take a rehearsal for a visitor of its public ports.
-        for rehearsal in containers.running.values().filter(|container| container.is_rehearsal) {
+        for rehearsal in containers.running.values() {
+            let Some(grants) = &rehearsal.rehearsal_grants else { continue };
             let allowed = limits.remove(&rehearsal.address).unwrap_or_else(|| vec![Ipv4Net::default()]);
-            let closed = self.addresses_of_other_nodes();
+            // Another node would take it for a visitor of its public ports, and no proxy guards a server's own address.
+            let mut closed = self.addresses_of_other_nodes();
+            closed.extend(self.outside_servers(grants));
             limits
                 .insert(rehearsal.address, allowed.into_iter().flat_map(|it| without(it, &closed)).collect());
         }
@@ -158,6 +161,32 @@ impl Egress {
         }
     }
 
+    /// The addresses of all outside services, except the `granted` ones.
+    fn outside_servers(&self, granted: &BTreeSet<AppKey>) -> Vec<Ipv4Addr> {
+        let mut servers: Vec<SocketAddr> = Vec::new();
+        match &self.source {
+            StateSource::Server(raft) => {
+                let state = raft.view().state;
+                for key in state.declared_service_keys().filter(|key| !granted.contains(key)) {
+                    servers.extend(state.outside_status(&key).servers.iter().map(|server| server.address));
+                }
+            }
+            StateSource::Worker(link) => {
+                let held = link.held();
+                let held = held.borrow();
+                let services = held.table.services.iter().filter(|(key, _)| !granted.contains(&key.app));
+                for outside in services.filter_map(|(_, service)| service.outside.as_ref()) {
+                    servers.extend(outside.servers.iter().map(|server| server.address));
+                }
+            }
+        }
+
+        // A limited container has no IPv6.
+        let ipv4 =
+            |server: SocketAddr| if let IpAddr::V4(address) = server.ip() { Some(address) } else { None };
+        servers.into_iter().filter_map(ipv4).collect()
+    }
+
     fn containers(&self) -> MutexGuard<'_, Containers> {
         self.containers.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -166,7 +195,7 @@ impl Egress {
 fn container(address: IpAddr, caller: &Caller) -> Option<Container> {
     let IpAddr::V4(address) = address else { return None };
     let app = AppKey { tenant: caller.tenant.clone(), app: caller.app.clone()? };
-    Some(Container { address, app, is_rehearsal: caller.is_rehearsal })
+    Some(Container { address, app, rehearsal_grants: caller.is_rehearsal.then(|| caller.depends_on.clone()) })
 }
 
 /// The fewest networks that cover `range` except `addresses`.
@@ -209,7 +238,7 @@ mod tests {
     fn running_and_new_containers_keep_the_limit_of_an_unknown_app() {
         let address = Ipv4Addr::new(10, 209, 0, 2);
         let only = |name: &str| {
-            [(name.to_owned(), Container { address, app: key("shop"), is_rehearsal: false })].into()
+            [(name.to_owned(), Container { address, app: key("shop"), rehearsal_grants: None })].into()
         };
         let mut containers = Containers { running: only("1.1"), ..Containers::default() };
         let limited = EgressLimits::from([(address, Vec::new())]);
