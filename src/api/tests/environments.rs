@@ -435,3 +435,57 @@ async fn environment_of_an_earlier_version_is_inferred_from_its_variables() {
         assert_eq!(deploy(&world, &second, "staging").await.is_err(), is_refused, "{first} {second}");
     }
 }
+
+/// A deploy of `apply --environment staging`. `project` has the top-level name of a Compose project, and staging's.
+fn applied(text: &str, project: Option<(&str, &str)>) -> v1::DeployRequest {
+    let renamed_apps = project.into_iter().map(|(top, own)| (top.to_owned(), own.to_owned())).collect();
+    let environment_context = Some(v1::EnvironmentContext { name: "staging".into(), renamed_apps });
+    v1::DeployRequest { environment_context, ..request(text, "") }
+}
+
+#[tokio::test]
+async fn manifest_without_a_table_is_confined_beside_a_production() {
+    let world = world().await;
+    deploy(&world, "app = 'shop'\n[environment.production]", "production").await.unwrap();
+
+    let refusal = world.apps().deploy(applied("app = 'pay'\ndatabases = ['main']", None)).await.unwrap_err();
+    assert!(
+        refusal.message().contains("share the database main with production: in [environment.staging]"),
+        "{refusal}"
+    );
+
+    world.apps().deploy(applied("app = 'pay'", None)).await.unwrap();
+    world.settle();
+    assert!(!reaches(&world, "pay", "shop") && !reaches(&world, "pay", "main"));
+}
+
+#[tokio::test]
+async fn compose_project_of_staging_reaches_its_own_services_and_not_production() {
+    let world = world().await;
+    let service = |project: &str, name: &str, peer: &str| {
+        format!(
+            "app = '{project}-{name}'\nproject = {{ name = '{project}', names = ['{name}'] }}\nenv.PEER = '{peer}:80'"
+        )
+    };
+    // As version 0.8 has deployed both projects.
+    for project in ["site", "trial"] {
+        for (name, peer) in [("web", "api"), ("api", "web")] {
+            deploy(&world, &service(project, name, peer), "").await.unwrap();
+        }
+    }
+
+    for (name, peer) in [("web", "api"), ("api", "web")] {
+        let request = applied(&service("trial", name, peer), Some(("site", "trial")));
+        let refusal = world.apps().deploy(request.clone()).await.unwrap_err();
+        assert!(
+            refusal.message().contains("production's copy, main, search, site-api, site-web;"),
+            "{refusal}"
+        );
+
+        let accepted_findings = vec!["confined-environment".to_owned()];
+        world.apps().deploy(v1::DeployRequest { accepted_findings, ..request }).await.unwrap();
+        world.settle();
+        assert!(reaches(&world, "trial-web", "trial-api") && reaches(&world, "trial-api", "trial-web"));
+    }
+    assert!(!reaches(&world, "trial-web", "site-api") && !reaches(&world, "trial-api", "search"));
+}

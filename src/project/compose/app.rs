@@ -61,6 +61,11 @@ pub struct Data {
 }
 
 impl App {
+    /// Whether its `x-nodectl` has a table for this environment.
+    pub fn has_environment(&self, name: &str) -> bool {
+        self.manifest["environment"].get(name).is_some()
+    }
+
     pub fn text(&self) -> Result<String, Error> {
         toml::to_string(&self.manifest).map_err(|error| Error(format!("services.{}: {error}", self.service)))
     }

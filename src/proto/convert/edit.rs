@@ -108,16 +108,16 @@ impl From<v1::ReleaseMetadata> for Metadata {
 }
 
 impl From<Environment> for v1::ReleaseEnvironment {
-    fn from(Environment { name, original, production, inherited }: Environment) -> Self {
-        Self { name, original, production, inherited }
+    fn from(Environment { name, original, production, inherited, project }: Environment) -> Self {
+        Self { name, original, production, inherited, project }
     }
 }
 
 impl From<v1::ReleaseEnvironment> for Environment {
     fn from(
-        v1::ReleaseEnvironment { name, original, production, inherited }: v1::ReleaseEnvironment,
+        v1::ReleaseEnvironment { name, original, production, inherited, project }: v1::ReleaseEnvironment,
     ) -> Self {
-        Self { name, original, production, inherited }
+        Self { name, original, production, inherited, project }
     }
 }
 

@@ -72,6 +72,7 @@ impl From<&Confinement> for v1::Confinement {
             environment: confinement.environment.clone(),
             is_limited: confinement.production.is_some(),
             production: confinement.production.iter().flatten().map(ToString::to_string).collect(),
+            siblings: confinement.siblings.iter().map(ToString::to_string).collect(),
         }
     }
 }
@@ -81,7 +82,9 @@ impl TryFrom<v1::Confinement> for Confinement {
     fn try_from(confinement: v1::Confinement) -> Result<Self, Error> {
         let names = confinement.production.iter().map(|app| name(AppName::new(app), "production"));
         let production = confinement.is_limited.then_some(names.collect::<Result<_, _>>()?);
-        Ok(Self { environment: confinement.environment, production })
+        let siblings = confinement.siblings.iter().map(|app| name(AppName::new(app), "siblings"));
+        let siblings = siblings.collect::<Result<_, _>>()?;
+        Ok(Self { environment: confinement.environment, production, siblings })
     }
 }
 

@@ -173,6 +173,8 @@ fn preflight(
             reset_scale: input.what.reset_scale,
             discard_edits: input.what.discard_edits,
             starts_stopped: input.base.starts_stopped,
+            environment: step::selected_environment(app, input.what),
+            environment_context: input.what.build.deploy_environment.context.clone(),
             ..Default::default()
         });
     }

@@ -252,6 +252,7 @@ impl Step {
             keeps_digest: base.keeps_digest,
             starts_stopped: base.starts_stopped,
             may_ignore_image_volumes: app.image().is_none(),
+            environment: selected_environment(app, what),
             ..request
         };
         Ok(())
@@ -422,6 +423,12 @@ impl Step {
 pub fn rollout_of(reply: v1::DeployReply) -> Rollout {
     let v1::DeployReply { app, release, deployment, urls, inside, .. } = reply;
     Rollout { app, release, deployment, urls, inside }
+}
+
+/// The environment that the project is applied in, if the service has a table for it.
+pub fn selected_environment(app: &App, what: &SourceArguments) -> String {
+    let context = what.build.deploy_environment.context.as_ref();
+    context.map(|it| it.name.clone()).filter(|name| app.has_environment(name)).unwrap_or_default()
 }
 
 pub fn source_of(app: &App) -> anyhow::Result<ManifestSource> {

@@ -1,6 +1,6 @@
 //! The part of its tenant that an environment reaches without naming it. The network policy enforces this.
 
-use super::{Environment, is_production, is_test};
+use super::{Environment, Outcome, is_production, is_test};
 use crate::ClusterState;
 use crate::app::App;
 use crate::app::network::NetworkSpec;
@@ -9,6 +9,7 @@ use crate::ids::{AppKey, AppName};
 use crate::tenant::network::caller_of;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Keeps a message on one line. `why --to` answers for the others.
 const LISTED_MAX: usize = 20;
@@ -20,12 +21,16 @@ pub struct Confinement {
     /// In a tenant without production, an app without an environment belongs to staging, and so only these apps of
     /// the manifest are closed, once they exist. `None` closes every such app, database and outside service.
     pub production: Option<BTreeSet<AppName>>,
+    /// The services of its own Compose project that remember no environment yet, because they are deployed in turn.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub siblings: BTreeSet<AppName>,
 }
 
 impl Confinement {
     /// Whether an app of the same tenant, which was deployed in `environment`, counts as production.
     pub fn excludes(&self, app: &AppName, environment: &str) -> bool {
-        if environment == self.environment || is_test(environment) {
+        let is_sibling = environment.is_empty() && self.siblings.contains(app);
+        if environment == self.environment || is_test(environment) || is_sibling {
             return false;
         }
         is_production(environment) || self.production.as_ref().is_none_or(|names| names.contains(app))
@@ -33,11 +38,23 @@ impl Confinement {
 }
 
 impl ClusterState {
-    /// The confinement that a deploy in `environment` gets now. `None` for production.
-    pub fn confinement_for(&self, key: &AppKey, environment: &Environment) -> Option<Confinement> {
-        // A manifest without a table for the environment could name nothing in it.
-        let has_table = !environment.original.is_empty();
-        if self.feature_level < LEVEL_9 || !has_table || is_production(&environment.name) {
+    /// The confinement that a deploy with this outcome gets now. `None` for production.
+    pub fn confinement_of(&self, key: &AppKey, outcome: &Outcome) -> Option<Confinement> {
+        let environment = outcome.environment.as_ref()?;
+        // An app without a name of its own may have become production's too, so only `apply` can tell.
+        if outcome.is_remembered && environment.original.is_empty() {
+            return self.base_release(self.app(key)?)?.spec.network.confinement.clone();
+        }
+        self.confinement_for(key, environment)
+    }
+
+    fn confinement_for(&self, key: &AppKey, environment: &Environment) -> Option<Confinement> {
+        let has_production = || self.has_production(key, environment);
+        if self.feature_level < LEVEL_9
+            || environment.name.is_empty()
+            || is_production(&environment.name)
+            || (environment.original.is_empty() && !has_production())
+        {
             return None;
         }
 
@@ -49,8 +66,14 @@ impl ClusterState {
         }
 
         let names = environment.production.iter().filter_map(|name| AppName::new(name).ok());
-        let production = if self.has_production(key, environment) { None } else { Some(names.collect()) };
-        Some(Confinement { environment: environment.name.clone(), production })
+        let production = if has_production() { None } else { Some(names.collect()) };
+
+        let is_sibling = |app: &&Arc<App>| {
+            self.membership_of(app).is_some_and(|it| it.name.as_str() == environment.project)
+                && self.environment_name(&app.key).is_empty()
+        };
+        let siblings = self.apps_of(&key.tenant).filter(is_sibling).map(|app| app.key.app.clone()).collect();
+        Some(Confinement { environment: environment.name.clone(), production, siblings })
     }
 
     /// The apps and outside services that a release reaches, and would not with the network `after`. `None` for none.
@@ -90,7 +113,7 @@ impl ClusterState {
             return None;
         }
 
-        let environment = self.environment_of(app)?;
+        let environment = self.environment_of(app).filter(|it| !it.original.is_empty())?;
         let confinement = self.confinement_for(&app.key, environment)?;
         let mounts = self.mounts_of_unknown_origin(&app.key, spec, &confinement);
         let confined = NetworkSpec { confinement: Some(confinement), ..spec.network.clone() };

@@ -10,6 +10,7 @@ pub use confinement::Confinement;
 
 use super::{App, RouteSpec};
 use crate::ClusterState;
+use crate::cluster::features::LEVEL_9;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::manifest::{Manifest, ManifestError};
 use crate::routes::exposure::adds_restriction;
@@ -45,6 +46,8 @@ pub struct Environment {
     pub production: Vec<String>,
     /// The resources that the environment's table does not name.
     pub inherited: Vec<String>,
+    /// The Compose project that a cluster file gives to the environment; empty for none.
+    pub project: String,
 }
 
 /// The client's knowledge beyond one manifest.
@@ -52,7 +55,7 @@ pub struct Environment {
 pub struct Context {
     /// The environment that a directory is applied in, also if this manifest has no table for it.
     pub name: String,
-    /// The environment's apps, by their top-level names.
+    /// The environment's apps and Compose projects, by their top-level names.
     pub renamed_apps: BTreeMap<String, String>,
     /// The variables that the deploy sets with `--env`.
     pub variables: Vec<String>,
@@ -70,6 +73,8 @@ pub struct Outcome {
     pub adds_restriction: bool,
     /// There is no manifest, so `environment` is the one that the app remembers.
     pub is_remembered: bool,
+    /// The manifest has no table for the environment that it is applied in, and so names nothing.
+    pub lacks_table: bool,
     /// The routes of the manifest's production, if the environment's table replaces them.
     pub production_routes: Vec<RouteSpec>,
 }
@@ -80,8 +85,9 @@ impl ClusterState {
         let selected = manifest.variant.environment.clone();
         let inferred = self.app(key).and_then(|app| self.infer_environment(app, manifest));
         let remembered = self.app(key).and_then(|app| self.environment_of(app)).or(inferred.as_ref());
+        let service = self.as_service(key, manifest, context);
         if selected.is_empty() {
-            return without_selection(remembered, manifest, context);
+            return without_selection(remembered, manifest, context, service);
         }
 
         let mut renamed = self.renamed_apps(&key.tenant, &selected);
@@ -90,7 +96,10 @@ impl ClusterState {
 
         // The client's `--app` replaces the name at the top level.
         let replaced_name = context.renamed_apps.iter().find(|(_, app)| *app == key.app.as_str());
-        let original = replaced_name.map_or(&manifest.variant.original, |(name, _)| name).clone();
+        let original = match &service {
+            Some(service) if !service.original.is_empty() => service.original.clone(),
+            _ => replaced_name.map_or(&manifest.variant.original, |(name, _)| name).clone(),
+        };
         let production = production_apps(manifest, &original);
         let inherited_keys = self.inherited_keys(key, manifest, &context.variables);
         let active = self.app(key).and_then(|app| self.active_release(app));
@@ -101,13 +110,15 @@ impl ClusterState {
         let before = remembered.map(|it| it.name.as_str()).filter(|it| *it != selected && !is_adoption(it));
         let replacement = before.map(|before| describe_replacement(before, &selected));
         let inherited = inherited_keys.iter().map(|(resource, _)| resource.clone()).collect();
-        let environment = Environment { name: selected, original, production, inherited };
+        let project = service.map(|service| service.project).unwrap_or_default();
+        let environment = Environment { name: selected, original, production, inherited, project };
         Outcome {
             environment: Some(environment),
             replacement,
             inherited_keys,
             adds_restriction,
             is_remembered: false,
+            lacks_table: false,
             production_routes: manifest.variant.production_routes.clone(),
         }
     }
@@ -136,6 +147,25 @@ impl ClusterState {
             .filter(|it| !is_test(self.environment_name(&it.key)))
             .filter_map(|it| self.active_release(it));
         releases.flat_map(|release| release.spec.routes.clone()).collect()
+    }
+
+    /// The environment of a service whose Compose project is applied in one. Its production is the same service in the
+    /// project with the top-level name.
+    fn as_service(&self, key: &AppKey, manifest: &Manifest, context: &Context) -> Option<Environment> {
+        let project = manifest.spec.project_name()?.as_str();
+        let (top_level, _) = context.renamed_apps.iter().find(|(_, name)| *name == project)?;
+        let service = key.app.as_str().strip_prefix(project).filter(|rest| rest.starts_with('-'))?;
+        if self.feature_level < LEVEL_9 || context.name.is_empty() {
+            return None;
+        }
+
+        let mut environment =
+            Environment { name: context.name.clone(), project: project.to_owned(), ..Environment::default() };
+        if top_level != project && !is_production(&context.name) {
+            environment.original = format!("{top_level}{service}");
+            environment.production = vec![environment.original.clone()];
+        }
+        Some(environment)
     }
 
     fn environment_of(&self, app: &App) -> Option<&Environment> {
@@ -170,7 +200,12 @@ impl ClusterState {
     }
 }
 
-fn without_selection(remembered: Option<&Environment>, manifest: &Manifest, context: &Context) -> Outcome {
+fn without_selection(
+    remembered: Option<&Environment>,
+    manifest: &Manifest,
+    context: &Context,
+    service: Option<Environment>,
+) -> Outcome {
     let named = remembered.filter(|it| !it.name.is_empty());
     let has_table = |it: &&Environment| manifest.variant.apps.contains_key(&it.name);
     let replacement = named.filter(has_table).map(|it| describe_replacement(&it.name, ""));
@@ -181,9 +216,14 @@ fn without_selection(remembered: Option<&Environment>, manifest: &Manifest, cont
         Some(kept) if replacement.is_none() && context.name.is_empty() && !kept.original.is_empty() => {
             Environment { inherited: Vec::new(), ..kept.clone() }
         }
-        _ => Environment { name: context.name.clone(), ..Environment::default() },
+        _ => service.unwrap_or_else(|| Environment { name: context.name.clone(), ..Environment::default() }),
     };
-    Outcome { environment: Some(environment), replacement, ..Outcome::default() }
+    Outcome {
+        environment: Some(environment),
+        replacement,
+        lacks_table: !context.name.is_empty(),
+        ..Outcome::default()
+    }
 }
 
 /// The names of the other apps in the manifest that may be production.

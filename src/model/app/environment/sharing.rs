@@ -26,7 +26,7 @@ impl ClusterState {
     /// Refuses each resource of production that `spec` has without naming it.
     pub fn check_sharing(&self, key: &AppKey, spec: &AppSpec, outcome: &Outcome) -> Vec<Finding> {
         let Some(environment) = &outcome.environment else { return Vec::new() };
-        let confinement = self.confinement_for(key, environment);
+        let confinement = self.confinement_of(key, outcome);
         let kept = match self.app(key) {
             Some(app) if outcome.adds_restriction => self.resources_of(app),
             _ => BTreeSet::new(),
@@ -49,6 +49,10 @@ impl ClusterState {
         }
         findings.sort_by_key(|finding| finding.place.as_ref().map(|place| place.line));
 
+        if outcome.lacks_table {
+            findings.extend(enforced.iter().map(|resource| unnamed_resource(environment, resource)));
+        }
+
         // A deploy of an image has no manifest, but its app remembers what that left out.
         if let Some(confinement) = confinement.as_ref().filter(|_| outcome.is_remembered) {
             let mut unnamed: BTreeSet<String> = environment.inherited.iter().cloned().collect();
@@ -56,7 +60,7 @@ impl ClusterState {
             if let Some(base) = self.app(key).and_then(|app| self.base_release(app)) {
                 unnamed.extend(self.mounts_of_unknown_origin(key, &base.spec, confinement));
             }
-            findings.extend(unnamed.iter().map(|resource| unnamed_resource(&environment.name, resource)));
+            findings.extend(unnamed.iter().map(|resource| unnamed_resource(environment, resource)));
         }
 
         if let Some(confinement) = &confinement {
@@ -367,10 +371,15 @@ fn describe_mount(mount: &Mount) -> Option<String> {
     }
 }
 
-fn unnamed_resource(environment: &str, resource: &str) -> Finding {
+fn unnamed_resource(environment: &Environment, resource: &str) -> Finding {
+    let name = &environment.name;
+    let table = match environment.project.is_empty() {
+        true => format!("[environment.{name}]"),
+        false => format!("the service's x-nodectl.environment.{name}"),
+    };
     let text = format!(
-        "environment {environment} would share the {resource} with production: in [environment.{environment}], \
-         name its own, or the same to share it, and deploy that manifest"
+        "environment {name} would share the {resource} with production: in {table}, name its own, or the same to share \
+         it, and deploy that manifest"
     );
     Finding::conflict(resource, text)
 }

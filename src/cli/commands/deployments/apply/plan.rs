@@ -201,8 +201,12 @@ impl Plan {
         for (key, source) in file.wanted.project.keys().zip(sources) {
             let name = source.name.clone();
             let Answers { yes, accepted: accept, .. } = args.answers();
-            let flags =
-                DeployArguments { what: args.source(), force: args.force, yes, accept, ..Default::default() };
+            let mut what = args.source();
+            what.build.deploy_environment.context = args.environment.clone().map(|environment| {
+                let renamed_apps = [(file.variant(None).project_name(key).to_owned(), name.clone())].into();
+                nodectl_proto::v1::EnvironmentContext { name: environment, renamed_apps }
+            });
+            let flags = DeployArguments { what, force: args.force, yes, accept, ..Default::default() };
             let start = (!args.is_preview()).then_some(&earlier.start);
             let planned = Box::pin(Planned::make(source, flags, &earlier.changes, start, client, out)).await;
             let planned = planned.with_context(|| file.error(&["project", key], "invalid project"))?;

@@ -56,7 +56,7 @@ pub(crate) fn check_build(
         rules::admit(replaced_environment::find(&key, &outcome).as_slice(), &[])?;
     }
 
-    let confinement = outcome.environment.and_then(|environment| state.confinement_for(&key, &environment));
+    let confinement = state.confinement_of(&key, &outcome);
     Ok(NetworkSpec { confinement, ..manifest.spec.network })
 }
 
@@ -94,8 +94,8 @@ pub(in crate::public::workloads) fn confine(
     input: &Input,
     base: Option<&AppSpec>,
 ) {
-    let Outcome { environment, adds_restriction, replacement, .. } = &input.environment;
-    let wanted = environment.as_ref().and_then(|environment| state.confinement_for(key, environment));
+    let Outcome { adds_restriction, replacement, .. } = &input.environment;
+    let wanted = state.confinement_of(key, &input.environment);
     let is_postponed = *adds_restriction && wanted.is_some() && replacement.is_none();
     spec.network.confinement = if input.changes_only_settings || is_postponed {
         base.and_then(|base| base.network.confinement.clone())
