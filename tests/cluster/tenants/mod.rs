@@ -2,6 +2,7 @@
 
 mod access;
 mod audit;
+mod copies;
 mod dependencies;
 mod dependency_requests;
 mod directory;
