@@ -10,5 +10,6 @@ mod egress;
 mod environments;
 mod hosts;
 mod images;
+mod neighbours;
 mod network;
 mod users;
