@@ -25,18 +25,24 @@ const UPLOADS: &str = "
     job = [{ name = 'report', command = ['ls', '/'] }]
 ";
 
-/// Has an open path on a restricted host, and `basic_auth` over plain HTTP.
+/// Has an open path on a restricted host, `basic_auth` over plain HTTP, a page that only one host restricts, an
+/// authenticator that approves everyone, and a public UDP port.
 const ADMIN: &str = "
     app = 'admin'
     image = 'shop:1'
+    process.web.public_udp = ['5300:53']
     route = [
+        { host = 'public.example.com' },
+        { host = 'public.example.com', path = '/index', allow = ['192.0.2.0/24'] },
+        { host = 'wiki.example.com', forward_auth = 'http://shop.internal/' },
         { host = 'admin.example.com', allow = ['192.0.2.0/24'] },
         { host = 'admin.example.com', path = '/cgi-bin', open = true },
         { host = 'staff.example.com', basic_auth = ['ada:HASH'], tls = 'off' },
     ]
 ";
 
-/// Has a password in a plain variable, a worker, and a staging app on production's database.
+/// Has a password in a plain variable, a worker, and a staging app on production's database, without its
+/// restriction.
 const STORE: &str = "
     app = 'store'
     image = 'shop:1'
@@ -44,17 +50,21 @@ const STORE: &str = "
     env.SMTP_PASSWORD = 'correct-horse-battery'
     process.web = {}
     process.worker.command = ['sleep', '100000']
-    environment.staging = { app = 'store-staging', databases = ['main'] }
+    route = [{ host = 'store.example.com', path = '/cgi-bin', allow = ['192.0.2.0/24'] }]
+    environment.staging = { app = 'store-staging', databases = ['main'], route = [] }
 ";
 
 /// The host, path and status of each request that is repeated during the upgrade.
-const PAGES: [(&str, &str, u16); 9] = [
+const PAGES: [(&str, &str, u16); 12] = [
     ("shop.localhost", "/", 200),
     ("notes.localhost", "/data/note", 200),
     ("uploads.localhost", "/", 200),
     ("admin.example.com", "/", 403),
     ("admin.example.com", "/cgi-bin/who", 200),
     ("staff.example.com", "/", 401),
+    ("public.example.com", "/index.html", 200),
+    ("wiki.example.com", "/", 200),
+    ("store-staging.localhost", "/cgi-bin/who", 200),
     ("store.localhost", "/", 200),
     ("store-staging.localhost", "/", 200),
     ("site.localhost", "/", 200),
@@ -127,6 +137,20 @@ fn assert_edits_and_rollbacks_work(node: &Node) {
     node.ok(&["exec", "store-staging", "--", "wget", "-qO", "/dev/null", "http://store.internal/"]);
     let status = node.json(&["status", "store-staging"]).to_string();
     assert!(status.contains("environment staging can reach production's"), "{status}");
+    assert!(
+        status.contains("production's route store.example.com/cgi-bin restricts the same page"),
+        "{status}"
+    );
+
+    let status = node.json(&["status", "admin"]).to_string();
+    for exposure in [
+        "public.example.com/ is exposed",
+        "suffixes such as public.example.com/index.json are not restricted",
+        "route wiki.example.com/ admits everyone",
+        "public UDP port 5300 bypasses the host's firewall",
+    ] {
+        assert!(status.contains(exposure), "{exposure}: {status}");
+    }
 }
 
 /// The app, id and attempt of every instance.
