@@ -177,6 +177,21 @@ async fn second_host_is_refused_until_it_restricts_or_opens_the_page() {
 }
 
 #[tokio::test]
+async fn rollback_to_an_earlier_release_keeps_the_protection_of_pages() {
+    let world = World::new().await;
+    let text = manifest("shop", &[HOST, ADMIN]);
+    world.deployed(&text).await;
+    forget_page_protection(&world);
+    world.deployed(&format!("{text}\nenv.CODE = '2'")).await;
+
+    let request = v1::RollbackRequest { app: "shop".into(), ..Default::default() };
+    let notes = world.apps().rollback(request).await.unwrap().into_inner().notes;
+    world.settle();
+    assert!(notes.iter().any(|note| note.contains("restrictions: protection of pages")), "{notes:?}");
+    assert_eq!(restricted(&world), ["shop.localhost/admin.*", "shop.test/admin.*"]);
+}
+
+#[tokio::test]
 async fn earlier_release_keeps_its_ways_around_a_restriction_until_its_next_deploy() {
     let world = World::new().await;
     let text = manifest("shop", &[HOST, ADMIN, "{ host = 'shop.localhost', compress = true }"]);

@@ -147,6 +147,10 @@ fn target_keeping(
         // No secret of a later release is left to replace one of its plain values.
         metadata.variables_of = None;
     }
+    // A revert undoes these, because they may be the reason for the failure.
+    if purpose == Purpose::Rollback {
+        kept.restrictions.extend(restrictions::keep_defaults(state, &old.app, &spec, &mut metadata, present));
+    }
     kept.volumes = volumes::keep(state, &old.app, &mut spec, present);
     metadata.tasks_mount_volumes |= !old.spec.has_volumes() && present.metadata.tasks_mount_volumes;
     metadata.requires_task_volumes |= !old.spec.has_volumes() && present.metadata.requires_task_volumes;

@@ -2,7 +2,10 @@
 //!
 //! A restriction that only the old release has comes back, because its code may have no other protection.
 
+use crate::ClusterState;
+use crate::app::edit::Metadata;
 use crate::app::{AppSpec, RouteSpec};
+use crate::ids::AppKey;
 use crate::project::public_process;
 use crate::routes::matcher::host_matches;
 use crate::routes::options::{RouteOptions, TlsMode};
@@ -26,6 +29,26 @@ pub(super) fn keep(spec: &mut AppSpec, present: &AppSpec) -> BTreeSet<String> {
 
     let changed = spec.routes.iter().filter(|route| !before.contains(route));
     names.extend(changed.map(|route| format!("{}{}", route.host.as_deref().unwrap_or_default(), route.path)));
+    names
+}
+
+/// Gives `spec`, which may be older than feature level 9, the present protection of pages and UDP ports. `metadata`
+/// is its next metadata. Returns the names of those that make a difference.
+pub(super) fn keep_defaults(
+    state: &ClusterState,
+    key: &AppKey,
+    spec: &AppSpec,
+    metadata: &mut Metadata,
+    present: &AppSpec,
+) -> Vec<String> {
+    let ports = &spec.unguarded_udp_ports() & &present.metadata.guarded_udp;
+    let mut names: Vec<String> = ports.iter().map(|port| format!("firewall of UDP port {port}")).collect();
+    metadata.guarded_udp.extend(ports);
+
+    if present.metadata.protects_pages && !state.unprotected_pages(key, spec).is_empty() {
+        metadata.protects_pages = true;
+        names.push("protection of pages".to_owned());
+    }
     names
 }
 
