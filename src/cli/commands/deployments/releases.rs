@@ -310,7 +310,7 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
     }
 
     let consent = match !args.yes && confirm::is_interactive(&out) {
-        true => confirm_unmounts(&message, &client).await?,
+        true => confirm_losses(&message, &client).await?,
         false => Consent::default(),
     };
 
@@ -326,8 +326,8 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
     deploy_watch::follow(&out, &client, &rollout, true).await
 }
 
-/// Asks if the rollback would leave a volume behind.
-async fn confirm_unmounts(message: &RollbackRequest, client: &Client) -> anyhow::Result<Consent> {
+/// Asks if the rollback would leave a volume behind, or remove a route.
+async fn confirm_losses(message: &RollbackRequest, client: &Client) -> anyhow::Result<Consent> {
     let reply = client.volume_lifecycle().await?.preview_rollback(request(message.clone())).await;
     let warnings = reply.map_err(from_status)?.into_inner().warnings;
     if warnings.is_empty() {
