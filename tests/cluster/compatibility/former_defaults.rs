@@ -4,7 +4,8 @@
 
 use super::upgrades::{cluster, released_binary, upgrade_to_another_build};
 use super::wait_for_new_level;
-use crate::harness::{Node, get, on_own_network, wait_for};
+use crate::failover::valkey::queue;
+use crate::harness::{Node, get, on_own_network, text, wait_for};
 use crate::outputs::Expected;
 use crate::stage::SOON;
 use crate::{image, postgres_image};
@@ -54,8 +55,18 @@ const STORE: &str = "
     environment.staging = { app = 'store-staging', databases = ['main'], route = [] }
 ";
 
+/// A source whose image gets an env file that git ignores. A new app would be deployed from its Compose file.
+const BLOG: [(&str, &str); 6] = [
+    ("Dockerfile", "FROM shop:1\nCOPY . /www/"),
+    ("Dockerfile.prod", "FROM shop:1"),
+    ("compose.yaml", "services: { web: { build: ., expose: ['8080'] } }"),
+    (".gitignore", ".env.local"),
+    (".env.local", "COLOUR=green"),
+    ("index.html", "first"),
+];
+
 /// The host, path and status of each request that is repeated during the upgrade.
-const PAGES: [(&str, &str, u16); 12] = [
+const PAGES: [(&str, &str, u16); 14] = [
     ("shop.localhost", "/", 200),
     ("notes.localhost", "/data/note", 200),
     ("uploads.localhost", "/", 200),
@@ -68,17 +79,23 @@ const PAGES: [(&str, &str, u16); 12] = [
     ("store.localhost", "/", 200),
     ("store-staging.localhost", "/", 200),
     ("site.localhost", "/", 200),
+    ("site.localhost", "/index-B4f9xQ2a.js", 200),
+    ("blog.localhost", "/.env.local", 200),
 ];
 
 #[test]
 #[ignore = "long: just test-full"]
 fn apps_that_rely_on_former_defaults_neither_restart_nor_fail_a_request() {
     let Some((released, postgres)) = released_binary().zip(postgres_image::archive()) else { return };
+    let Some(valkey) = queue::image() else { return };
     on_own_network(move || {
         let mut nodes = cluster(&released, &["server", "server"]);
         let node = &nodes[0];
         let directory = tempfile::tempdir().unwrap();
-        deploy_apps(node, directory.path(), &postgres);
+        add_databases(node, &postgres, &valkey);
+        deploy_apps(node, directory.path());
+        // Without a role, this is an administrator's.
+        let token = node.json(&["user", "token", "add", "--kind", "operator", "--expires", "30d"]);
         wait_for("every page", SOON, || wrong_pages().pop().map_or(Ok(()), Err));
         // The built-in store starts by itself.
         Expected::Output("uploads/data.2").wait(180, || node.run(&["backups", "ls", "uploads"]));
@@ -95,22 +112,32 @@ fn apps_that_rely_on_former_defaults_neither_restart_nor_fail_a_request() {
         assert_eq!(instances(node), instances_before);
         assert_eq!(database_facts(node), database_before);
         assert_edits_and_rollbacks_work(node);
+        assert_tasks_start_without_their_volumes(node);
+        assert_source_is_built_as_before(node, &directory.path().join("blog"));
+        assert_token_makes_an_administrator(node, directory.path(), token["token"].as_str().unwrap());
         nodes.reverse();
     });
 }
 
-fn deploy_apps(node: &Node, directory: &Path, postgres: &Path) {
+fn add_databases(node: &Node, postgres: &Path, valkey: &Path) {
+    for archive in [postgres, valkey] {
+        node.ok(&["image", "load", archive.to_str().unwrap()]);
+    }
+    // One member, because the primary of several is switched over before its node restarts.
+    node.ok(&["db", "add", "postgres", "main", "--image", postgres_image::TAG, "--members", "1"]);
+    // This gets one member on any number of nodes.
+    node.ok(&["db", "add", "valkey", "queue", "--image", queue::TAG]);
+}
+
+fn deploy_apps(node: &Node, directory: &Path) {
     let config = serde_json::json!({
         "Env": ["PATH=/bin"],
         "Cmd": ["httpd", "-f", "-p", "8080", "-h", "/www"],
         "Volumes": { "/www/data": {} },
         "StopSignal": "SIGKILL",
     });
-    for archive in [&image::busybox_with_config(directory, "notes:1", &config), postgres] {
-        node.ok(&["image", "load", archive.to_str().unwrap()]);
-    }
-    // One member, because the primary of several is switched over before its node restarts.
-    node.ok(&["db", "add", "postgres", "main", "--image", postgres_image::TAG, "--members", "1"]);
+    let archive = image::busybox_with_config(directory, "notes:1", &config);
+    node.ok(&["image", "load", archive.to_str().unwrap()]);
 
     let admin = ADMIN.replace("HASH", &bcrypt::hash("secret", 4).unwrap());
     for (app, manifest) in [("notes", NOTES), ("uploads", UPLOADS), ("admin", &admin), ("store", STORE)] {
@@ -121,10 +148,46 @@ fn deploy_apps(node: &Node, directory: &Path, postgres: &Path) {
     node.ok(&["deploy", "-f", directory.join("store.toml").to_str().unwrap(), "--environment", "staging"]);
     node.ok(&["exec", "notes", "--", "sh", "-c", "echo kept > /www/data/note"]);
 
-    let site = directory.join("site");
-    fs::create_dir(&site).unwrap();
-    fs::write(site.join("index.html"), "welcome").unwrap();
-    node.ok(&["deploy", site.to_str().unwrap()]);
+    let site = [("index.html", "welcome"), ("index-B4f9xQ2a.js", "start()")];
+    for (app, files) in [("site", &site[..]), ("blog", &BLOG)] {
+        let source = directory.join(app);
+        fs::create_dir(&source).unwrap();
+        for (name, content) in files {
+            fs::write(source.join(name), content).unwrap();
+        }
+        node.ok(&["deploy", source.to_str().unwrap()]);
+    }
+    node.ok(&["config", "set", "-a", "blog", "REGION=eu"]);
+}
+
+fn assert_tasks_start_without_their_volumes(node: &Node) {
+    node.ok(&["job", "run", "uploads/report"]);
+    node.ok(&["run", "-a", "uploads", "--", "echo"]);
+}
+
+/// The deploy needs no consent, makes no project, and keeps the variable of a command.
+fn assert_source_is_built_as_before(node: &Node, source: &Path) {
+    fs::write(source.join("index.html"), "second").unwrap();
+    let output = node.run(&["deploy", source.to_str().unwrap(), "--verbose"]);
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert!(output.status.success(), "{printed}");
+    for line in
+        ["building Dockerfile, and not Dockerfile.prod", "the image has .env.local, which git ignores"]
+    {
+        assert!(printed.contains(line), "{line}: {printed}");
+    }
+
+    let seen = node.ok(&["exec", "blog", "--", "sh", "-c", "echo $REGION $(cat /www/index.html)"]);
+    assert_eq!(seen.trim(), "eu second");
+}
+
+fn assert_token_makes_an_administrator(node: &Node, home: &Path, token: &str) {
+    for arguments in [&["login", "127.0.0.1", "--token", token][..], &["tenant", "add", "acme"]] {
+        let mut command = node.command(arguments);
+        command.env_remove("NODECTL_ADDR").env_remove("XDG_CONFIG_HOME").env("HOME", home);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
 }
 
 fn assert_edits_and_rollbacks_work(node: &Node) {
@@ -133,6 +196,8 @@ fn assert_edits_and_rollbacks_work(node: &Node) {
         node.ok(&["rollback", app]);
     }
     assert_eq!(wrong_pages(), Vec::<String>::new());
+    let password = node.ok(&["exec", "store-staging", "--", "sh", "-c", "echo $SMTP_PASSWORD"]);
+    assert_eq!(password.trim(), "correct-horse-battery");
 
     node.ok(&["exec", "store-staging", "--", "wget", "-qO", "/dev/null", "http://store.internal/"]);
     let status = node.json(&["status", "store-staging"]).to_string();
@@ -156,13 +221,13 @@ fn assert_edits_and_rollbacks_work(node: &Node) {
 /// The app, id and attempt of every instance.
 fn instances(node: &Node) -> BTreeSet<(String, u64, u64)> {
     let mut found = BTreeSet::new();
-    for app in ["shop", "notes", "uploads", "admin", "store", "store-staging", "site"] {
+    for app in ["shop", "notes", "uploads", "admin", "store", "store-staging", "site", "blog", "queue"] {
         for instance in node.json(&["status", app])["apps"][0]["instances"].as_array().unwrap() {
             let number = |field: &str| instance[field].as_u64().unwrap();
             found.insert((app.to_owned(), number("id"), number("attempt")));
         }
     }
-    assert_eq!(found.len(), 12, "{found:?}");
+    assert_eq!(found.len(), 14, "{found:?}");
     found
 }
 

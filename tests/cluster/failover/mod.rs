@@ -4,7 +4,7 @@
 mod checker;
 mod cluster;
 mod faults;
-mod valkey;
+pub mod valkey;
 
 use crate::harness::{Disk, signal, text, wait_for};
 use crate::postgres_image;

@@ -2,7 +2,7 @@
 //! A planned operation may cost none, and nothing may change what an earlier check has seen.
 
 mod history;
-mod queue;
+pub mod queue;
 
 use super::cluster::{RECOVERED, member_processes};
 use super::memory_disks;

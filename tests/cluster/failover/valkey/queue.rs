@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const TAG: &str = "valkey:test";
+pub const TAG: &str = "valkey:test";
 
 pub struct Queue<'a> {
     pub stage: &'a Stage,
