@@ -137,9 +137,13 @@ impl LastSent {
             }
             Some((before, base)) => {
                 let assigned = |common: &Common| common.shared.assigned(self.node).cloned();
-                if !is_same(assigned(&before).as_deref(), assigned(&now).as_deref()) {
+                let level = now.shared.state().feature_level;
+                // A worker starts to encrypt its copy with the level.
+                if !is_same(assigned(&before).as_deref(), assigned(&now).as_deref())
+                    || before.shared.state().feature_level != level
+                {
                     part.assignments = Some(self.assigned(&now));
-                    part.feature_level = now.shared.state().feature_level;
+                    part.feature_level = level;
                 }
                 if !Arc::ptr_eq(&before.servers, &now.servers) {
                     part.servers = Some(hints(&now));

@@ -519,19 +519,19 @@ fn leadership(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
     Leadership { term, is_leader: metrics.state == ServerState::Leader && settled }
 }
 
-/// Publishes leadership changes, triggers a snapshot when the log has grown large or the last one did not
-/// fit, and purges the entries that the oldest retained snapshot covers. Ends when Raft stops.
+/// Publishes leadership changes, triggers a snapshot when the log has grown large, has plain files or the last
+/// one did not fit, and purges the entries that the oldest retained snapshot covers. Ends when Raft stops.
 async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify>, notifiers: Notifiers) {
     let mut metrics = raft.metrics();
     let mut purge_requested = None;
     loop {
         // Under load the metrics change thousands of times a second, nearly always for log progress.
         let pace = tokio::time::Instant::now() + FIGURES_EVERY;
-        let (now, leader, snapshot, purged) = {
+        let (now, leader, applied, snapshot, purged) = {
             let metrics = metrics.borrow_watched();
             let term = metrics.current_term;
             let leader = metrics.current_leader.map(|raft_id| Leader { raft_id, term });
-            (leadership(&metrics), leader, metrics.snapshot, metrics.purged)
+            (leadership(&metrics), leader, metrics.last_applied, metrics.snapshot, metrics.purged)
         };
         notifiers.leadership.send_if_modified(|published| std::mem::replace(published, now) != now);
         notifiers.leader.send_if_modified(|published| std::mem::replace(published, leader) != leader);
@@ -541,6 +541,9 @@ async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify
         if let Some(upto) = purgeable.filter(|_| purgeable > purged.max(purge_requested)) {
             purge_requested = purgeable;
             let _ = raft.trigger().purge_log(upto.index).await;
+        }
+        if applied > snapshot && snapshots.keeps_plain_files() && !snapshots.is_postponed() {
+            let _ = raft.trigger().snapshot().await;
         }
 
         tokio::select! {

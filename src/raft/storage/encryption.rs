@@ -7,9 +7,12 @@
 //!
 //! Everything above this module sees the plain bytes, and so do peers: a snapshot's size and hash are those of its
 //! plain form. Entries are encrypted on the writer's thread. Votes have no values, and stay plain.
+//!
+//! A store with plain files starts a new segment for its first encrypted entry. Two snapshots then replace those files.
 
 use super::disk::{Disk, Name, Op};
 use super::envelope::{Fault, HEADER_BYTES, Kind, has_kind, open, payload_length, seal};
+use super::parts::Parts;
 use bytes::{Buf, Bytes};
 use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_pki::StorageKey;
@@ -19,8 +22,8 @@ use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 /// The plain size of a snapshot's part.
 pub(crate) const PART_BYTES: usize = 256 << 10;
@@ -32,11 +35,15 @@ pub(crate) const PART_BYTES: usize = 256 << 10;
 pub(crate) struct Encryption {
     key: Option<StorageKey>,
     is_on: Arc<AtomicBool>,
+    /// Whether this process has read or written a plain entry or snapshot.
+    has_seen_plain: Arc<AtomicBool>,
+    /// The first entry after the segments that may have plain bytes.
+    end_of_plain: Arc<OnceLock<u64>>,
 }
 
 impl Encryption {
     pub fn new(key: Option<StorageKey>) -> Self {
-        Self { key, is_on: Arc::default() }
+        Self { key, ..Self::default() }
     }
 
     pub fn turn_on(&self) {
@@ -49,12 +56,19 @@ impl Encryption {
         }
     }
 
+    /// The index that the oldest snapshot must reach for all plain files to be deleted. `None` if there were none, or
+    /// if they are still needed.
+    pub fn end_of_plain(&self) -> Option<u64> {
+        self.end_of_plain.get().copied()
+    }
+
     /// Opens a snapshot file of either form, to read its plain bytes.
     pub fn open_snapshot(&self, path: &Path) -> io::Result<Box<dyn Read + Send>> {
         let file = File::open(path)?;
         let mut header = [0; HEADER_BYTES];
         let length = file.read_at(&mut header, 0)?;
         if !has_kind(&header[..length], Kind::Encrypted) {
+            self.has_seen_plain.store(true, Relaxed);
             return Ok(Box::new(file));
         }
         Ok(Box::new(PartReader { file, encryption: self.clone(), plain: Bytes::new() }))
@@ -71,8 +85,8 @@ impl Encryption {
 
     /// # Errors
     /// `InvalidData` for damage, and `PermissionDenied` for an intact record that has another key.
-    fn decrypt(&self, record: &Bytes) -> io::Result<Bytes> {
-        let frame: Bytes = open(Kind::Encrypted, b"", record)?;
+    fn decrypt(&self, place: &[u8], record: &Bytes) -> io::Result<Bytes> {
+        let frame: Bytes = open(Kind::Encrypted, place, record)?;
         let Some(plain) = self.key.as_ref().and_then(|key| key.decrypt(&frame)) else {
             let reason = "it is encrypted with a key that is not in this node's directory `keys`";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
@@ -93,7 +107,7 @@ impl SnapshotForm {
         let Some(key) = &self.0 else { return Cow::Borrowed(plain) };
         let mut stored = Vec::new();
         for part in plain.chunks(PART_BYTES) {
-            stored.extend_from_slice(&encrypt(key, part));
+            stored.extend_from_slice(&encrypt(key, b"", part));
         }
         Cow::Owned(stored)
     }
@@ -147,22 +161,37 @@ impl PartReader {
             return Err(Fault::Damaged("has something else where a part should start".into()).into());
         };
         (&self.file).take(length as u64).read_to_end(&mut record)?;
-        self.encryption.decrypt(&record.into())
+        self.encryption.decrypt(b"", &record.into())
     }
 }
 
 /// A disk whose log entries are encrypted.
-pub(crate) struct EncryptedDisk<D> {
-    pub disk: D,
+pub(crate) struct EncryptedDisk {
+    pub disk: Parts,
     pub encryption: Encryption,
 }
 
-impl<D: Disk> Disk for EncryptedDisk<D> {
+impl Disk for EncryptedDisk {
     fn write(&self, ops: &[Op]) -> io::Result<()> {
-        let Some(key) = self.encryption.writing_key() else { return self.disk.write(ops) };
+        let Encryption { has_seen_plain, end_of_plain, .. } = &self.encryption;
+        let first_index = ops.iter().find_map(|op| match op {
+            Op::PutEntry { index, .. } => Some(*index),
+            Op::RemoveEntries(_) | Op::Put { .. } => None,
+        });
+        let Some(first_index) = first_index else { return self.disk.write(ops) };
+        let Some(key) = self.encryption.writing_key() else {
+            has_seen_plain.store(true, Relaxed);
+            return self.disk.write(ops);
+        };
+
+        if has_seen_plain.load(Relaxed) && end_of_plain.get().is_none() {
+            self.disk.retire_segments()?;
+            end_of_plain.get_or_init(|| first_index);
+        }
+
         let stored = |op: &Op| match op {
             Op::PutEntry { index, record } => {
-                Op::PutEntry { index: *index, record: encrypt(key, record).into() }
+                Op::PutEntry { index: *index, record: encrypt(key, &index.to_be_bytes(), record).into() }
             }
             other => other.clone(),
         };
@@ -179,9 +208,11 @@ impl<D: Disk> Disk for EncryptedDisk<D> {
 
     fn entries(&self, range: Range<u64>, limit_bytes: usize) -> io::Result<Vec<(u64, Bytes)>> {
         let mut entries = self.disk.entries(range, limit_bytes)?;
-        for (_, record) in &mut entries {
+        for (index, record) in &mut entries {
             if has_kind(record, Kind::Encrypted) {
-                *record = self.encryption.decrypt(record)?;
+                *record = self.encryption.decrypt(&index.to_be_bytes(), record)?;
+            } else {
+                self.encryption.has_seen_plain.store(true, Relaxed);
             }
         }
         Ok(entries)
@@ -192,7 +223,7 @@ impl<D: Disk> Disk for EncryptedDisk<D> {
     }
 }
 
-/// The record needs no place, because those inside it have theirs.
-fn encrypt(key: &StorageKey, plain: &[u8]) -> Vec<u8> {
-    seal(Kind::Encrypted, b"", &Bytes::from(key.encrypt(plain)))
+/// `place` is the one that version 0.8 expects there, so that it reports a newer store, and not a damaged one.
+fn encrypt(key: &StorageKey, place: &[u8], plain: &[u8]) -> Vec<u8> {
+    seal(Kind::Encrypted, place, &Bytes::from(key.encrypt(plain)))
 }

@@ -97,6 +97,11 @@ impl Parts {
             released,
         })
     }
+
+    /// See [`Wal::retire_segments`].
+    pub fn retire_segments(&self) -> io::Result<()> {
+        self.wal.retire_segments()
+    }
 }
 
 fn new_identity(raft_id: u64) -> Bytes {

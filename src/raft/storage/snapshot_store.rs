@@ -72,6 +72,11 @@ impl Snapshots {
         kept.last().filter(|_| may_purge).and_then(|(meta, _)| meta.last_log_id)
     }
 
+    /// Whether a plain snapshot or log segment is still needed, although the store is encrypted now.
+    pub fn keeps_plain_files(&self) -> bool {
+        self.encryption.end_of_plain() > self.purge_up_to().map(|id| id.index)
+    }
+
     pub fn is_postponed(&self) -> bool {
         self.is_postponed.load(Relaxed)
     }

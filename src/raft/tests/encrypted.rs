@@ -1,8 +1,9 @@
 //! A store with a key: its files reveal no value, and it opens only with that key.
 
 use super::super::{Config, Handle, Seed, examine, open, seed};
-use super::support::{app_key, deploy, until};
+use super::support::{app_key, deploy, set_image, until};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::{LEVEL_8, LEVEL_9};
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::StorageKey;
@@ -22,7 +23,8 @@ fn config(dir: &Path, key: Option<StorageKey>) -> Config {
 
 /// Whether a file below `dir` has the variable of a [`deploy`].
 fn reveals_value(dir: &Path) -> bool {
-    let mut paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    // A running store may delete a file meanwhile.
+    let mut paths = fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
     paths.any(|path| match fs::read(&path) {
         Ok(bytes) => memchr::memmem::find(&bytes, &[b'x'; 64]).is_some(),
         Err(_) => reveals_value(&path),
@@ -43,6 +45,7 @@ async fn take_snapshot(store: &Handle) {
 async fn fill(config: Config) {
     let store = open(config).await.unwrap();
     store.propose("test", Action::InitCluster { cluster_id: 7, timing: Default::default() }).await.unwrap();
+    store.propose("test", Action::RaiseFeatureLevel { level: LEVEL_8 }).await.unwrap();
     store.propose("test", deploy("shop", 1, VALUE_BYTES)).await.unwrap();
     take_snapshot(&store).await;
     store.propose("test", deploy("blog", 2, 100)).await.unwrap();
@@ -84,6 +87,27 @@ async fn plain_store_stays_readable_without_a_key_below_level_9() {
     store.shutdown().await;
 
     assert_eq!(value_bytes(&examine(dir.path(), None).unwrap().view.state, "wiki"), 200);
+}
+
+#[tokio::test]
+async fn plain_files_are_replaced_at_level_9() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(config(dir.path(), None)).await;
+
+    let store = open(config(dir.path(), Some(key(1)))).await.unwrap();
+    store.propose("test", Action::RaiseFeatureLevel { level: LEVEL_9 }).await.unwrap();
+    for name in ["one", "two"] {
+        store.propose("test", set_image(name)).await.unwrap();
+        let index = store.view().state.index;
+        until("a snapshot", || store.metrics().snapshot_index >= Some(index) || !reveals_value(dir.path()))
+            .await;
+    }
+    until("the end of the plain files", || !reveals_value(dir.path())).await;
+    store.shutdown().await;
+
+    assert!(!reveals_value(dir.path()));
+    let state = examine(dir.path(), Some(key(1))).unwrap().view.state;
+    assert_eq!(["shop", "blog"].map(|app| value_bytes(&state, app)), [VALUE_BYTES, 100]);
 }
 
 #[tokio::test]

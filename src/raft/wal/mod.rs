@@ -20,6 +20,7 @@ mod segment;
 mod tests;
 
 use super::storage::disk::{Name, Op};
+use crate::error::is_out_of_space;
 use bytes::Bytes;
 use group::HEADER_BYTES;
 use segment::{START, Segment};
@@ -63,6 +64,8 @@ struct Tail {
     is_torn: bool,
     buffer: Vec<u8>,
     spare: Option<Arc<Segment>>,
+    /// No segment with a lower number becomes the spare.
+    first_reusable: u64,
 }
 
 /// The log's segments, and the location of each record.
@@ -235,6 +238,24 @@ impl Wal {
         Ok(())
     }
 
+    /// Continues in a new file, and reuses no earlier one, so that their bytes go when their entries do. On a full
+    /// disk, it continues in the present file.
+    pub fn retire_segments(&self) -> io::Result<()> {
+        let mut tail = self.tail();
+        tail.sync()?;
+        tail.first_reusable = tail.segment.number + 1;
+        tail.spare = None;
+        match std::fs::remove_file(self.dir.join(segment::SPARE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+
+        match self.next_segment(&mut tail, START) {
+            Err(error) if is_out_of_space(&error) => Ok(()),
+            result => result,
+        }
+    }
+
     /// See [`super::storage::disk::Disk::sync`].
     pub fn sync(&self) -> io::Result<()> {
         let mut tail = self.tail();
@@ -270,7 +291,7 @@ impl Wal {
             let Some((number, segment)) = oldest else { return Ok(()) };
 
             let path = segment::path(&self.dir, number);
-            if tail.spare.is_none() && segment.length == self.segment_bytes {
+            if tail.spare.is_none() && number >= tail.first_reusable && segment.length == self.segment_bytes {
                 std::fs::rename(path, self.dir.join(segment::SPARE))?;
                 tail.spare = Some(segment);
             } else {
@@ -360,6 +381,7 @@ impl Tail {
             is_torn: false,
             buffer: Vec::new(),
             spare: None,
+            first_reusable: 0,
         }
     }
 
