@@ -115,6 +115,11 @@ pub struct Entry {
     pub attempt: u32,
 }
 
+/// A quick guess whether [`parse`] accepts the line, from the stream that follows its time.
+pub fn looks_like_entry(line: &[u8]) -> bool {
+    line.get(30..38).is_some_and(|stream| stream == b" stdout " || stream == b" stderr ")
+}
+
 /// Reads one line of a log file; `None` for a torn or foreign one.
 pub fn parse(line: &[u8]) -> Option<Entry> {
     let mut fields = line.splitn(4, |byte| *byte == b' ');

@@ -3,7 +3,7 @@
 //! Follows across rotation, container restarts and later instances, since all write to the slot's directory.
 //! Reads are small blocking steps; the async [`follow`] runs them and polls for growth.
 
-use super::format::{Entry, parse};
+use super::format::{Entry, looks_like_entry, parse};
 use super::instances::{dir_of, parse_key};
 use super::{FileName, files};
 use std::fs::File;
@@ -109,16 +109,17 @@ impl Reader {
         Some((newest, length))
     }
 
-    /// Seeks to the newest file that, with its successors, holds `tail` lines; older files are not read.
+    /// Seeks to a little before the last `tail` lines, so that the cost does not depend on the log's size.
     fn skip_to_last(&mut self, tail: usize) {
-        let mut lines = 0;
+        let mut wanted = tail;
         for file in self.files().into_iter().rev() {
-            let bytes = std::fs::read(self.dir.join(file.to_string())).unwrap_or_default();
-            lines += bytes.iter().filter(|byte| **byte == b'\n').count();
-            self.at = Some((file, 0));
-            if lines >= tail {
+            let (offset, found) =
+                find_last_lines(&self.dir.join(file.to_string()), wanted).unwrap_or_default();
+            self.at = Some((file, offset));
+            if found >= wanted {
                 return;
             }
+            wanted -= found;
         }
     }
 
@@ -162,6 +163,30 @@ impl Reader {
         let attempt = parse_key(&name.key).map_or(0, |(_, attempt)| attempt);
         let entries = lines.split(|byte| *byte == b'\n').filter_map(parse);
         entries.map(|entry| Entry { attempt, ..entry }).collect()
+    }
+}
+
+/// The start of a line that at least `wanted` entries follow, or else 0, and the number of those entries.
+fn find_last_lines(path: &Path, wanted: usize) -> std::io::Result<(u64, usize)> {
+    /// Several times the longest line.
+    const FIRST_BYTES: u64 = 64 << 10;
+
+    let mut file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let mut window = FIRST_BYTES;
+    loop {
+        let start = length.saturating_sub(window);
+        let mut bytes = Vec::new();
+        file.seek(SeekFrom::Start(start))?;
+        (&file).take(length - start).read_to_end(&mut bytes)?;
+
+        let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
+        let torn_bytes = if start > 0 { lines.next().map_or(0, <[u8]>::len) } else { 0 };
+        let found = lines.filter(|line| line.ends_with(b"\n") && looks_like_entry(line)).count();
+        if found >= wanted || start == 0 {
+            return Ok((start + torn_bytes as u64, found));
+        }
+        window *= 8;
     }
 }
 
@@ -338,5 +363,17 @@ mod tests {
         let since = Some(start + Duration::from_secs(8));
         assert_eq!(texts(&begin(Query { tail: None, since })), ["8", "9"]);
         assert_eq!(begin(Query::default())[1].stream, Stream::Stderr);
+    }
+
+    #[test]
+    fn tail_of_a_long_file_starts_near_its_end_at_a_whole_line() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let path = dir.path().join("log");
+        let line = format!("2026-11-21T12:00:00.123456789Z stdout F {}\n", "x".repeat(59));
+        std::fs::write(&path, line.repeat(10_000)).expect("written");
+
+        assert_eq!(find_last_lines(&path, 1).expect("read"), (934_500, 655));
+        assert_eq!(find_last_lines(&path, 656).expect("read"), (475_800, 5242));
+        assert_eq!(find_last_lines(&path, 20_000).expect("read"), (0, 10_000));
     }
 }
