@@ -19,6 +19,7 @@ pub mod requests;
 pub mod rest;
 pub mod shared_socket;
 pub mod telemetry;
+pub mod text;
 #[cfg(target_os = "linux")]
 pub mod tree;
 pub mod trial;

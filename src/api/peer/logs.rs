@@ -159,7 +159,7 @@ async fn send_pages(
         let Some(page) = page else { return Ok(()) };
         search = rest;
 
-        let lines = page.lines.into_iter().map(|line| to_wire(&app, line)).collect();
+        let lines = to_wire(&app, page.lines);
         if sender.send(Ok(Page { summary: page.summary, lines })).await.is_err() {
             return Ok(());
         }
@@ -184,18 +184,29 @@ async fn in_turn<T: Send + 'static>(
     result.await.map_err(|_| Fault::Internal("the log search failed".into()))?.map_err(to_fault)
 }
 
-fn to_wire(app: &str, line: Line) -> v1::FoundLogLine {
-    v1::FoundLogLine {
-        target: format!("{app}/{}.{}", line.source.process, line.source.slot),
-        at_unix_nanos: line.at_nanos,
-        stream: line.channel as u32,
-        line: line.text.into(),
-        partial: line.is_partial,
-        instance: line.source.instance,
-        attempt: line.source.attempt,
-        release: line.source.release,
-        node: String::new(),
+fn to_wire(app: &str, lines: Vec<Line>) -> Vec<v1::FoundLogLine> {
+    let mut found = Vec::with_capacity(lines.len());
+    // Most lines have the source of the one before, and a copy is much cheaper than formatting.
+    let mut previous = None;
+    let mut target = String::new();
+    for Line { at_nanos, source, channel, is_partial, text, .. } in lines {
+        if previous.as_ref().is_none_or(|previous| !Arc::ptr_eq(previous, &source)) {
+            target = format!("{app}/{}", source.label());
+        }
+        found.push(v1::FoundLogLine {
+            target: target.clone(),
+            at_unix_nanos: at_nanos,
+            stream: channel as u32,
+            line: text.into(),
+            partial: is_partial,
+            instance: source.instance,
+            attempt: source.attempt,
+            release: source.release,
+            node: String::new(),
+        });
+        previous = Some(source);
     }
+    found
 }
 
 /// Without node names.

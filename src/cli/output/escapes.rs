@@ -11,6 +11,10 @@ const ESCAPE: char = '\x1b';
 
 /// Returns one line without a terminator. Colours that are kept end with the line.
 pub fn harmless(line: &[u8], keeps_colours: bool) -> String {
+    if let Some(plain) = nodectl_base::text::as_printable_ascii(line) {
+        return plain.to_owned();
+    }
+
     let line = String::from_utf8_lossy(line);
     let mut rest = line.trim_end_matches('\r');
     let (mut shown, mut is_coloured) = (String::with_capacity(rest.len()), false);
