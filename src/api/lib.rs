@@ -313,7 +313,9 @@ async fn serve_at(
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
     // No pings: the kernel reports a closed Unix socket at once, and mesh connections have TCP keepalives.
+    let is_local = matches!(api_listener, ApiListener::Unix(_));
     let settings = Server::builder()
+        .max_frame_size(is_local.then_some(nodectl_base::http2::LOCAL_FRAME_BYTES))
         // Registry clients, git and curl speak HTTP/1.1.
         .accept_http1(true)
         .max_concurrent_streams(STREAMS_MAX)

@@ -30,6 +30,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+/// The largest frame on a node's Unix socket. With the default of 16 KiB, each chunk of a copy or of a command's output
+/// costs both sides several system calls. Connections between nodes keep that default, so that a heartbeat waits less.
+pub const LOCAL_FRAME_BYTES: u32 = 256 << 10;
+
 /// The local end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {

@@ -243,6 +243,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
     });
 
     let endpoint = mesh::client_endpoint()
+        .max_frame_size(nodectl_base::http2::LOCAL_FRAME_BYTES)
         .http2_keep_alive_interval(Duration::from_secs(20))
         .keep_alive_timeout(Duration::from_secs(20));
     endpoint.connect_with_connector(connector).await.map_err(|error| {

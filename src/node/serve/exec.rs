@@ -1,6 +1,6 @@
 //! Relays the input and output of a command that runs in an instance.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use nodectl_agent::containers;
 use nodectl_api::{ExecInput, ExecOutput, ExecSession};
 use nodectl_base::background;
@@ -75,7 +75,7 @@ fn carry(
     exited: CancellationToken,
 ) -> tokio::task::JoinHandle<()> {
     background::spawn(async move {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = BytesMut::new();
         let mut late_bytes = 0;
         let mut patience = std::pin::pin!(async {
             exited.cancelled().await;
@@ -83,13 +83,15 @@ fn carry(
         });
 
         while late_bytes <= PIPE_BYTES_MAX {
+            buffer.reserve(PIECE);
+            let mut piece = (&mut stream).take(PIECE as u64);
             let read = tokio::select! {
                 biased;
-                read = stream.read(&mut buffer) => read.unwrap_or(0),
+                read = piece.read_buf(&mut buffer) => read.unwrap_or(0),
                 () = &mut patience => 0,
             };
             late_bytes += if exited.is_cancelled() { read } else { 0 };
-            if read == 0 || sender.send(as_output(Bytes::copy_from_slice(&buffer[..read]))).await.is_err() {
+            if read == 0 || sender.send(as_output(buffer.split().freeze())).await.is_err() {
                 return;
             }
         }
