@@ -2,11 +2,13 @@
 //!
 //! The archive holds the source under its own name, or under `.` if only a directory's contents are meant.
 
+mod content;
 mod pack;
 #[cfg(test)]
 mod tests;
 mod unpack;
 
+pub use content::ContentWriter;
 pub use pack::pack;
 pub use unpack::Unpacker;
 

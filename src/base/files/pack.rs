@@ -1,6 +1,6 @@
 //! Writes a file or a directory as a tar archive.
 
-use super::{Warn, failed, name_in_archive, shown};
+use super::{ContentWriter, Warn, failed, name_in_archive, shown};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
@@ -17,19 +17,20 @@ pub fn pack(source: &Path, output: impl Write, warn: Warn<'_>) -> io::Result<()>
     let metadata = fs::metadata(source).map_err(failed("read", source))?;
     let name = name_in_archive(source).map_or_else(|| PathBuf::from("."), PathBuf::from);
     let mut archive = Builder::new(output);
+    let mut content = ContentWriter::default();
 
     if metadata.is_dir() {
-        append_tree(&mut archive, source, name, &metadata, warn)?;
+        append_tree(&mut archive, &mut content, source, name, &metadata, warn)?;
     } else if !metadata.is_file() {
         return Err(io::Error::other(format!("{} is neither a file nor a directory", shown(source))));
     } else if metadata.len() == 0 {
-        let mut content = Vec::new();
+        let mut bytes = Vec::new();
         let file = File::open(source).map_err(failed("read", source))?;
-        file.take(UNSIZED_BYTES_MAX).read_to_end(&mut content).map_err(failed("read", source))?;
-        let mut header = header(EntryType::Regular, &metadata, content.len() as u64);
-        archive.append_data(&mut header, name, &content[..])?;
+        file.take(UNSIZED_BYTES_MAX).read_to_end(&mut bytes).map_err(failed("read", source))?;
+        let mut header = header(EntryType::Regular, &metadata, bytes.len() as u64);
+        archive.append_data(&mut header, name, &bytes[..])?;
     } else {
-        append_file(&mut archive, source, &name, warn).map_err(failed("copy", source))?;
+        append_file(&mut archive, &mut content, source, &name, warn).map_err(failed("copy", source))?;
     }
 
     archive.into_inner()?.flush()
@@ -37,6 +38,7 @@ pub fn pack(source: &Path, output: impl Write, warn: Warn<'_>) -> io::Result<()>
 
 fn append_tree(
     archive: &mut Builder<impl Write>,
+    content: &mut ContentWriter,
     root: &Path,
     name: PathBuf,
     metadata: &Metadata,
@@ -49,7 +51,7 @@ fn append_tree(
         for child in fs::read_dir(&directory).map_err(failed("read", &directory))? {
             let child = child.map_err(failed("read", &directory))?;
             let (path, name) = (child.path(), name.join(child.file_name()));
-            match append_child(archive, &path, &name, warn) {
+            match append_child(archive, content, &path, &name, warn) {
                 Ok(true) if !KERNEL_DIRECTORIES.iter().any(|own| path == Path::new(own)) => {
                     pending.push((path, name))
                 }
@@ -67,6 +69,7 @@ fn append_tree(
 /// Returns whether it is a directory.
 fn append_child(
     archive: &mut Builder<impl Write>,
+    content: &mut ContentWriter,
     path: &Path,
     name: &Path,
     warn: Warn<'_>,
@@ -75,7 +78,7 @@ fn append_child(
     if metadata.is_dir() {
         archive.append_data(&mut header(EntryType::Directory, &metadata, 0), name, io::empty())?;
     } else if metadata.is_file() {
-        append_file(archive, path, name, warn)?;
+        append_file(archive, content, path, name, warn)?;
     } else if metadata.is_symlink() {
         archive.append_link(&mut header(EntryType::Symlink, &metadata, 0), name, fs::read_link(path)?)?;
     } else {
@@ -87,14 +90,15 @@ fn append_child(
 /// The header comes first, so a file that changes meanwhile is cut or padded to the size that it had.
 fn append_file(
     archive: &mut Builder<impl Write>,
+    content: &mut ContentWriter,
     path: &Path,
     name: &Path,
     warn: Warn<'_>,
 ) -> io::Result<()> {
     let file = File::open(path)?;
     let before = file.metadata()?;
-    let content = Read::chain(&file, io::repeat(0)).take(before.len());
-    archive.append_data(&mut header(EntryType::Regular, &before, before.len()), name, content)?;
+    archive.append_data(&mut header(EntryType::Regular, &before, before.len()), name, io::empty())?;
+    content.write(&file, std::iter::once(0..before.len()), archive.get_mut())?;
 
     let after = file.metadata()?;
     if (after.len(), after.modified().ok()) != (before.len(), before.modified().ok()) {

@@ -12,6 +12,10 @@ use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use tar::{Archive, Entry, EntryType};
 
+/// With less, `io::copy` uses a buffer of its own.
+const BUFFER_BYTES_MIN: u64 = 16 << 10;
+const BUFFER_BYTES_MAX: u64 = 256 << 10;
+
 pub struct Unpacker<'a> {
     /// An existing directory receives the archive's entries. Any other path is the new name of its one file or
     /// directory.
@@ -35,6 +39,7 @@ impl Unpacker<'_> {
         let mut top = self.expected.map(OsStr::to_owned);
         let (mut total_bytes, mut is_empty) = (0, true);
 
+        let mut checked_parent = PathBuf::new();
         let mut archive = Archive::new(input);
         for entry in archive.entries()? {
             let mut entry = entry?;
@@ -58,7 +63,7 @@ impl Unpacker<'_> {
             if wants_directory && below.is_empty() && !entry.header().entry_type().is_dir() {
                 return Err(io::Error::other(format!("there is no directory {}", shown(&root))));
             }
-            let path = self.create_parents(&root, below)?;
+            let path = self.create_parents(&root, below, &mut checked_parent)?;
             total_bytes += self
                 .create(&mut entry, &path, is_special && below.is_empty(), warn)
                 .map_err(failed("write", &path))?;
@@ -67,11 +72,15 @@ impl Unpacker<'_> {
         if is_empty { Err(io::Error::other("the archive is empty")) } else { Ok(total_bytes) }
     }
 
-    /// Returns the path of `parts`, all of whose parents below `root` are real directories.
-    fn create_parents(&self, root: &Path, parts: &[OsString]) -> io::Result<PathBuf> {
+    /// Returns the path of `parts`, all of whose parents below `root` are real directories. `checked` is the parent of
+    /// the entry before, which needs no second look, because no entry can replace a directory.
+    fn create_parents(&self, root: &Path, parts: &[OsString], checked: &mut PathBuf) -> io::Result<PathBuf> {
         let mut path = root.to_owned();
         for part in parts {
-            self.create_directory(&path, 0o755).map_err(failed("write into", &path))?;
+            if !checked.starts_with(&path) {
+                self.create_directory(&path, 0o755).map_err(failed("write into", &path))?;
+                checked.clone_from(&path);
+            }
             path.push(part);
         }
         Ok(path)
@@ -139,7 +148,9 @@ impl Unpacker<'_> {
 
 fn write_file(entry: &mut Entry<'_, impl Read>, path: &Path, mode: u32) -> io::Result<()> {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let mut buffered = io::BufWriter::with_capacity(256 << 10, &mut file);
+    // `io::copy` clears the whole buffer first, so a small file gets a small one.
+    let capacity = entry.size().clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX) as usize;
+    let mut buffered = io::BufWriter::with_capacity(capacity, &mut file);
     if io::copy(entry, &mut buffered)? < entry.size() {
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the transfer broke off"));
     }

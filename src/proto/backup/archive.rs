@@ -4,11 +4,12 @@
 //!
 //! Holes use GNU's own sparse format instead of the PAX ones, which version 0.2 would unpack wrongly.
 
+use nodectl_base::files::ContentWriter;
 use nodectl_base::tree::{Entry, Stamp, Walk, data_extents};
 use rustix::fs::FileType;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Write};
 use std::mem::ManuallyDrop;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
@@ -17,7 +18,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
-const BLOCK_BYTES: u64 = 512;
 /// PATH_MAX. An archive with a longer path could not be imported.
 const PATH_BYTES_MAX: usize = 4095;
 
@@ -26,7 +26,7 @@ const PATH_BYTES_MAX: usize = 4095;
 pub fn pack(root: &File, out: &mut dyn Write) -> io::Result<SystemTime> {
     // A dropped builder writes the end marker, which would make a failed export look complete.
     let tar = ManuallyDrop::new(tar::Builder::new(out));
-    let mut packer = Packer { tar, linked: BTreeMap::new() };
+    let mut packer = Packer { tar, linked: BTreeMap::new(), content: ContentWriter::default() };
 
     let mut changed_nanos = 0;
     for found in Walk::new(&Arc::new(root.try_clone()?)).with_depth_max(PATH_BYTES_MAX) {
@@ -56,7 +56,7 @@ pub fn pack_entries(
     read: impl FnOnce(&mut dyn FnMut(&Entry, Option<&File>) -> io::Result<()>) -> io::Result<()>,
 ) -> io::Result<()> {
     let tar = ManuallyDrop::new(tar::Builder::new(out));
-    let mut packer = Packer { tar, linked: BTreeMap::new() };
+    let mut packer = Packer { tar, linked: BTreeMap::new(), content: ContentWriter::default() };
     read(&mut |entry, file| packer.append(entry, file))?;
     packer.tar.finish()
 }
@@ -65,6 +65,7 @@ struct Packer<W: Write> {
     tar: ManuallyDrop<tar::Builder<W>>,
     /// The first path of each device and inode that has several.
     linked: BTreeMap<(u64, u64), PathBuf>,
+    content: ContentWriter,
 }
 
 impl<W: Write> Packer<W> {
@@ -118,7 +119,7 @@ impl<W: Write> Packer<W> {
         self.tar.append_data(&mut header, "PaxHeader", &records[..])
     }
 
-    fn append_file(&mut self, mut header: Header, path: &Path, mut file: &File, size: u64) -> io::Result<()> {
+    fn append_file(&mut self, mut header: Header, path: &Path, file: &File, size: u64) -> io::Result<()> {
         let extents = data_extents(file, size)?;
         let data_bytes: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
         let mut map = Vec::new();
@@ -127,14 +128,7 @@ impl<W: Write> Packer<W> {
             map = describe_holes(&mut header, &extents, size);
         }
         self.tar.append_data(&mut header, path, &map[..])?;
-
-        let out = self.tar.get_mut();
-        for extent in extents {
-            file.seek(io::SeekFrom::Start(extent.start))?;
-            // The header's size must hold even if the file shrinks meanwhile.
-            io::copy(&mut file.chain(io::repeat(0)).take(extent.end - extent.start), out)?;
-        }
-        io::copy(&mut io::repeat(0).take(data_bytes.wrapping_neg() % BLOCK_BYTES), out).map(drop)
+        self.content.write(file, extents, self.tar.get_mut())
     }
 }
 
