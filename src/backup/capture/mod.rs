@@ -296,6 +296,8 @@ struct Draft {
     has_unsettled: bool,
     /// The paths that it leaves out, as every later listing must.
     excluded: Vec<PathBuf>,
+    /// The file system was flushed after this, so a file that is older needs no flush of its own.
+    flushed: Option<Cutoff>,
 }
 
 impl Draft {

@@ -4,7 +4,7 @@
 use super::{Draft, Obstacle};
 use crate::archive::{Content, Item, Items};
 use crate::error::Error;
-use crate::walk::{Entry, Found, Stamp, fingerprint};
+use crate::walk::{Attributes, Entry, Found, Stamp, fingerprint};
 use nodectl_base::tree::settle::Cutoff;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -44,11 +44,12 @@ pub(super) struct Staging {
     listing: Vec<(Entry, Option<u64>)>,
 }
 
-#[derive(Clone, Copy)]
 struct StagedFile {
     number: u64,
     /// The stamp that proves the copy to be current, if there is one.
     proof: Option<Stamp>,
+    /// As of `proof`, since a change to them changes the stamp.
+    attributes: Attributes,
 }
 
 enum Job {
@@ -138,15 +139,20 @@ impl Staging {
             let mut number = None;
             if let Some(attributes) = draft.settled.get(&fingerprint(&found.entry)).filter(|_| !is_mapped) {
                 found.entry.attributes = attributes.clone();
+            } else if let Some(copy) = self.current_copy(&found.entry.stamp)
+                && !is_mapped
+            {
+                found.entry.attributes.clone_from(&copy.attributes);
+                number = Some(copy.number);
             } else if found.entry.stamp.is_file() {
                 let Some(original) = found.open().map_err(Error::from)? else { continue };
                 let stamp = found.entry.stamp;
                 let id = (stamp.device, stamp.inode);
 
-                let is_current =
-                    !is_mapped && self.copies.get(&id).is_some_and(|copy| copy.proof == Some(stamp));
+                let is_current = !is_mapped && self.current_copy(&stamp).is_some();
                 if !is_current && touched.insert(id) {
-                    self.copy(original, &stamp, round, &jobs)?;
+                    let is_flushed = draft.flushed.is_some_and(|cutoff| cutoff.follows(&stamp));
+                    self.copy(original, &found.entry, is_flushed, round, &jobs)?;
                 }
                 number = self.copies.get(&id).map(|copy| copy.number);
             }
@@ -155,18 +161,25 @@ impl Staging {
         Ok(())
     }
 
+    fn current_copy(&self, stamp: &Stamp) -> Option<&StagedFile> {
+        self.copies.get(&(stamp.device, stamp.inode)).filter(|copy| copy.proof == Some(*stamp))
+    }
+
+    /// `is_flushed`: the file has not changed since its whole file system was flushed.
     fn copy(
         &mut self,
         original: File,
-        stamp: &Stamp,
+        entry: &Entry,
+        is_flushed: bool,
         round: Round<'_>,
         jobs: &mpsc::SyncSender<Job>,
     ) -> Result<(), Obstacle> {
+        let stamp = &entry.stamp;
         let (id, is_early) = ((stamp.device, stamp.inode), matches!(round, Round::Early(_)));
         let is_settled = matches!(round, Round::Early(cutoff) if cutoff.follows(stamp));
         let can_clone = self.can_clone(&original)?;
         // Cloning writes a file's dirty pages first, which is best done before the pause.
-        if is_settled || can_clone && is_early {
+        if !is_flushed && (is_settled || can_clone && is_early) {
             original.sync_data()?;
         }
         if can_clone && is_early && !is_settled {
@@ -178,7 +191,10 @@ impl Staging {
         let earlier = self.copies.get(&id).filter(|_| !can_clone).map(|copy| copy.number);
         let number = earlier.unwrap_or(self.next_number);
         self.next_number += 1;
-        self.copies.insert(id, StagedFile { number, proof: is_settled.then_some(*stamp) });
+        self.copies.insert(
+            id,
+            StagedFile { number, proof: is_settled.then_some(*stamp), attributes: entry.attributes.clone() },
+        );
         let copy =
             File::options().read(true).write(true).create(true).truncate(false).open(self.path(number))?;
 
@@ -254,7 +270,8 @@ impl Job {
         if free_bytes(&pair.copy)? < free_bytes_min {
             return Err(Obstacle::NoSpace);
         }
-        if is_hole(&pair.original, range) && is_hole(&pair.copy, range) {
+        let is_new = is_hole(&pair.copy, range);
+        if is_new && is_hole(&pair.original, range) {
             return Ok(());
         }
 
@@ -266,7 +283,11 @@ impl Job {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 read => read?,
             }
-            pair.copy.read_exact_at(old, offset)?;
+            if is_new {
+                old.fill(0);
+            } else {
+                pair.copy.read_exact_at(old, offset)?;
+            }
             write_differences(&pair.copy, new, old, offset)?;
         }
         Ok(())

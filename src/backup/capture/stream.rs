@@ -90,7 +90,7 @@ impl Captured {
     fn list(root: File) -> Result<Self> {
         let root = Arc::new(root);
         let cutoff = flush(&root)?;
-        let mut draft = Draft::default();
+        let mut draft = Draft { flushed: Some(cutoff), ..Draft::default() };
         for found in walk(&root) {
             draft.add(found?, cutoff)?;
         }
@@ -139,10 +139,11 @@ fn stage_files(
     options: &Options,
     writers: &mut dyn Writers,
 ) -> Result<Vec<Staging>, Obstacle> {
-    let empty = Draft::default();
-    let trees = volumes.iter().map(|volume| Tree {
+    let without_files = |volume: &Captured| Draft { flushed: volume.draft.flushed, ..Draft::default() };
+    let empty_drafts: Vec<Draft> = volumes.iter().map(without_files).collect();
+    let trees = volumes.iter().zip(&empty_drafts).map(|(volume, empty)| Tree {
         root: &volume.root,
-        draft: if copies == Copies::All { &empty } else { &volume.draft },
+        draft: if copies == Copies::All { empty } else { &volume.draft },
         stamps_mapped_writes: settle::stamps_mapped_writes(&volume.root),
     });
     let mut moment = Moment {
