@@ -101,6 +101,16 @@ impl<'a> TreeChecker<'a> {
         Self { session, indexed, whole: BTreeSet::new() }
     }
 
+    /// Takes these directories as whole, because the same session has checked them.
+    pub fn trusting(self, whole: BTreeSet<TreeId>) -> Self {
+        Self { whole, ..self }
+    }
+
+    /// The directories that were found to be whole.
+    pub fn into_whole(self) -> BTreeSet<TreeId> {
+        self.whole
+    }
+
     /// The reason that the tree cannot be restored.
     pub fn find_damage(&mut self, root: TreeId) -> Result<Option<String>> {
         let (mut left, mut visited) = (vec![root], BTreeSet::new());

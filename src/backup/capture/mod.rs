@@ -18,9 +18,9 @@ use crate::repository::{Repository, Session};
 use crate::snapshot::{self, Consistency, Snapshot};
 use crate::walk::{Attributes, Found, fingerprint, walk_without};
 use nodectl_base::tree::settle::{self, Cutoff};
-use rustic_core::FileType;
 use rustic_core::jiff::{Timestamp, tz::TimeZone};
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
+use rustic_core::{FileType, TreeId};
 use staging::{ENTRIES_MAX, Round, Staging};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -346,6 +346,8 @@ struct Volume<'a> {
     session: Session,
     store_damage: Option<String>,
     draft: Draft,
+    /// The parent's directories, which were checked before the first upload.
+    whole_trees: BTreeSet<TreeId>,
     /// The latest upload.
     snapshot: SnapshotFile,
 }
@@ -354,7 +356,8 @@ impl<'a> Volume<'a> {
     fn upload_draft(source: &'a Source) -> Result<Self> {
         let root = Arc::new(File::open(&source.directory).map_err(Error::file("read", &source.directory))?);
         let (session, store_damage) = source.repository.prepare_backup()?;
-        let parent = find_parent(&session)?;
+        let (parent, whole_trees) = find_parent(&session)?.unzip();
+        let whole_trees = whole_trees.unwrap_or_default();
 
         let cutoff = flush(&root)?;
         let draft = Draft { excluded: source.excluded.clone(), ..Draft::default() };
@@ -367,7 +370,7 @@ impl<'a> Volume<'a> {
 
         let draft = std::mem::take(&mut *draft.lock().expect("no panic while it is held"));
         let stamps_mapped_writes = settle::stamps_mapped_writes(&root);
-        Ok(Self { source, root, stamps_mapped_writes, session, store_damage, draft, snapshot })
+        Ok(Self { source, root, stamps_mapped_writes, session, store_damage, draft, whole_trees, snapshot })
     }
 
     fn tree(&self) -> Tree<'_> {
@@ -401,7 +404,7 @@ impl<'a> Volume<'a> {
         Ok(())
     }
 
-    /// Reads the index and the directories from the store, and checks that they have every file.
+    /// Reads the index and the new directories from the store, and checks that they have every file.
     fn check(&self) -> Result<()> {
         // A volume that is being deleted looks like one whose app has removed its files.
         let inode = |metadata: io::Result<std::fs::Metadata>| metadata.ok().map(|metadata| metadata.ino());
@@ -409,8 +412,13 @@ impl<'a> Volume<'a> {
             return Err(Error::failed("the volume was moved or removed during the backup"));
         }
 
+        if self.whole_trees.contains(&self.snapshot.tree) {
+            return Ok(());
+        }
+
         let indexed = self.session.run(self.session.open()?.to_indexed())?;
-        let damage = TreeChecker::new(&self.session, &indexed).find_damage(self.snapshot.tree)?;
+        let mut checker = TreeChecker::new(&self.session, &indexed).trusting(self.whole_trees.clone());
+        let damage = checker.find_damage(self.snapshot.tree)?;
         damage.map_or(Ok(()), |damage| Err(self.source.repository.corrupt(damage)))
     }
 
@@ -438,9 +446,9 @@ impl<'a> Volume<'a> {
     }
 }
 
-/// The newest snapshot, if its stamps can be trusted. It must be whole, because rustic_core reuses its
+/// The newest snapshot with its directories, if its stamps can be trusted. It must be whole, because rustic_core reuses its
 /// directories without looking for them.
-fn find_parent(session: &Session) -> Result<Option<SnapshotId>> {
+fn find_parent(session: &Session) -> Result<Option<(SnapshotId, BTreeSet<TreeId>)>> {
     let snapshots = match session.repository().snapshot_files() {
         Err(Error::Unavailable { .. }) => return Ok(None),
         files => files?.readable,
@@ -450,7 +458,9 @@ fn find_parent(session: &Session) -> Result<Option<SnapshotId>> {
     };
 
     let indexed = session.run(session.open()?.to_indexed())?;
-    Ok(TreeChecker::new(session, &indexed).find_damage(newest.tree)?.is_none().then_some(newest.id))
+    let mut checker = TreeChecker::new(session, &indexed);
+    let is_whole = checker.find_damage(newest.tree)?.is_none();
+    Ok(is_whole.then(|| (newest.id, checker.into_whole())))
 }
 
 /// Settles every file that has not changed since the cutoff.

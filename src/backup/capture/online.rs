@@ -34,7 +34,8 @@ impl Repository {
         stop: impl FnOnce() -> Result<BackupEnd>,
     ) -> Result<(Snapshot, Option<String>)> {
         let (session, store_damage) = self.prepare_backup()?;
-        let (parent, cutoff) = (find_parent(&session)?, Cutoff::take());
+        let (parent, whole_trees) = find_parent(&session)?.unzip();
+        let cutoff = Cutoff::take();
         let items =
             data.entries().filter_map(move |found| found.and_then(|it| to_item(it, cutoff)).transpose());
         let files = archive::upload(&session, Box::new(items), None, parent)?;
@@ -68,6 +69,7 @@ impl Repository {
             session,
             store_damage,
             draft: Draft::default(),
+            whole_trees: whole_trees.unwrap_or_default(),
             snapshot: SnapshotFile { tree, ..files },
         };
         volume.check()?;
