@@ -51,6 +51,7 @@ MEASUREMENTS = {
     "dashboard-pages": "bench/dashboard_pages.py",
     "tenants": "bench/tenants.py",
     "backup": "bench/backup.py",
+    "chores": "bench/chores.py",
     "volume_move": "bench/volume_move.py",
     "volume_move-large": "bench/volume_move.py --megabytes 5000",
     "standby": "bench/standby.py",
