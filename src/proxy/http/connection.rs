@@ -139,7 +139,7 @@ async fn serve_http1<S: Transport>(
     }
 }
 
-/// Reads the first bytes, and returns them with whether they are the HTTP/2 preface.
+/// Reads the first bytes, and returns them with whether the client speaks HTTP/2.
 async fn opening(stream: &mut impl Transport) -> io::Result<(Vec<u8>, bool)> {
     let mut bytes = Vec::with_capacity(2048);
     loop {
@@ -148,7 +148,8 @@ async fn opening(stream: &mut impl Transport) -> io::Result<(Vec<u8>, bool)> {
         }
         let length = bytes.len().min(PREFACE.len());
         if bytes[..length] != PREFACE[..length] {
-            return Ok((bytes, false));
+            // After ALPN, anything else is an error of HTTP/2, and no request of HTTP/1 (RFC 9113 §3.4).
+            return Ok((bytes, stream.has_chosen_http2()));
         }
         if length == PREFACE.len() {
             return Ok((bytes, true));

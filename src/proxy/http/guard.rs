@@ -195,6 +195,11 @@ impl Watched {
 /// A client's byte stream: TCP, or TLS over it.
 pub trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     fn socket(&self) -> &TcpStream;
+
+    /// Whether the client chose HTTP/2 in its TLS handshake.
+    fn has_chosen_http2(&self) -> bool {
+        false
+    }
 }
 
 impl Transport for TcpStream {
@@ -207,11 +212,19 @@ impl<T: Transport> Transport for tokio_rustls::server::TlsStream<T> {
     fn socket(&self) -> &TcpStream {
         self.get_ref().0.socket()
     }
+
+    fn has_chosen_http2(&self) -> bool {
+        matches!(self.get_ref().1.alpn_protocol(), Some(b"h2"))
+    }
 }
 
 impl<T: Transport> Transport for Box<T> {
     fn socket(&self) -> &TcpStream {
         T::socket(self)
+    }
+
+    fn has_chosen_http2(&self) -> bool {
+        T::has_chosen_http2(self)
     }
 }
 
