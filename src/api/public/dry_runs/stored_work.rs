@@ -202,6 +202,12 @@ fn of_leave(state: &ClusterState, plan: &NodeLeave) -> Vec<String> {
         };
         effects.extend(group.volumes.iter().map(|record| format!("Volume {} {fate}.", record.key)));
     }
+
+    let backs_up_state =
+        state.backup_store().is_some_and(|it| it.is_built_in() && state.backs_up_state_to(&it));
+    if backs_up_state && state.state_holder() == Some(plan.node) {
+        effects.push("Its backups of the cluster's own state, in the built-in store, end.".to_owned());
+    }
     effects
 }
 
