@@ -122,7 +122,7 @@ fn every_seed_keeps_the_invariants_and_converges() {
     let sweep = sweep::Sweep {
         first_seeds: &[first],
         covering_count: COVERING_SEEDS,
-        pinned_seeds: &[kept_seeds(), vec![89, 313]].concat(),
+        pinned_seeds: &[kept_seeds(), vec![38, 89, 313]].concat(),
         has_large_worlds: true,
         events: if first == 1 { &coverage::MUST_HAPPEN } else { &[] },
     };

@@ -302,7 +302,7 @@ fn changes_finish_while_a_minority_stays_down() {
     let sweep = Sweep {
         first_seeds: &SEEDS.map(|seeds| seeds.start),
         covering_count: DEFAULT_SEEDS,
-        pinned_seeds: &[1_500_002, 2_300_002],
+        pinned_seeds: &[1_500_002, 2_300_002, 3_300_002],
         has_large_worlds: false,
         events: &[
             "a node stayed down",

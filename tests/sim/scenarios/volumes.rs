@@ -165,12 +165,12 @@ fn share(processes: &mut BTreeMap<ProcessName, ProcessSpec>, names: &[&str], vol
 
 #[test]
 fn volumes_keep_the_invariants_and_converge() {
-    check_seeds(FIRST_SEED, &[2_000_022]);
+    check_seeds(FIRST_SEED, &[2_000_009, 2_000_022]);
 }
 
 #[test]
 fn shared_volumes_keep_the_invariants_and_converge() {
-    check_seeds(FIRST_SHARING_SEED, &[2_500_007]);
+    check_seeds(FIRST_SHARING_SEED, &[2_500_007, 2_500_008, 2_500_009]);
 }
 
 fn check_seeds(first: u64, pinned_seeds: &[u64]) {
