@@ -19,10 +19,13 @@ use crate::target::parse_app;
 use crate::views;
 use clap::{ArgAction, Args, ValueHint};
 use nodectl_driver::{Answers, DryRun, Started};
+use nodectl_model::backup::restore_point::TIMEOUT_MAX;
 use nodectl_model::finding::{ConsentWay, code};
+use nodectl_model::syntax::quantity::parse_duration;
 use nodectl_proto::v1::{self, DeployRequest};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 pub use nodectl_driver::DEPLOY_WITHIN;
 
@@ -63,8 +66,8 @@ pub struct SourceArguments {
     #[arg(long)]
     pub discard_edits: bool,
     /// Longest wait of the release command for its restore point; 0s goes without one [default: the manifest's, else 1h]
-    #[arg(long, value_name = "DURATION", value_parser = nodectl_model::syntax::quantity::parse_duration)]
-    pub restore_point_timeout: Option<std::time::Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_point_timeout)]
+    pub restore_point_timeout: Option<Duration>,
     /// The cluster is known to have the image.
     #[arg(skip)]
     pub skips_pull: bool,
@@ -96,6 +99,14 @@ pub struct SourceArguments {
     pub checkout: Box<v1::AppSource>,
     #[command(flatten)]
     pub build: crate::commands::images::build::BuildOptions,
+}
+
+fn parse_point_timeout(text: &str) -> Result<Duration, String> {
+    let limit = parse_duration(text)?;
+    if limit > TIMEOUT_MAX {
+        return Err(format!("must be at most {}h", TIMEOUT_MAX.as_secs() / 3600));
+    }
+    Ok(limit)
 }
 
 #[derive(Args, Debug, Default)]
@@ -324,4 +335,16 @@ pub(super) fn show_detached(out: &Out, rollout: &Rollout) -> anyhow::Result<Exit
         out.next(format!("nodectl status {} --watch", rollout.app));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_point_timeout_has_the_range_of_the_manifest_key() {
+        assert_eq!(parse_point_timeout("0s"), Ok(Duration::ZERO));
+        assert_eq!(parse_point_timeout("24h"), Ok(TIMEOUT_MAX));
+        assert_eq!(parse_point_timeout("25h").unwrap_err(), "must be at most 24h");
+    }
 }
