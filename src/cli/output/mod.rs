@@ -13,6 +13,7 @@ use nodectl_driver::child::Event;
 use nodectl_model::finding::{Finding, Level};
 use notices::{Budget, Notice};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex};
 use unicode_width::UnicodeWidthStr;
@@ -112,6 +113,8 @@ pub struct Out {
     is_verbatim: bool,
     /// Set if the command prints only a few of its [`Notice`]s.
     budget: Option<Arc<Mutex<Budget>>>,
+    /// The warnings that [`Self::note`] has printed.
+    warnings: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Out {
@@ -126,6 +129,7 @@ impl Out {
             survives_reader: false,
             is_verbatim: false,
             budget: None,
+            warnings: Arc::default(),
         }
     }
 
@@ -221,7 +225,13 @@ impl Out {
         let text = text.as_ref();
         if !self.is_json() && !session::is_repeated(text) {
             say_note(Tone::Dim, text);
+            self.warnings.lock().expect("no panic while it is held").extend(warning_in(text));
         }
+    }
+
+    /// Whether [`Self::note`] has printed a warning with exactly this text.
+    pub fn has_warned(&self, text: &str) -> bool {
+        self.warnings.lock().expect("no panic while it is held").contains(text)
     }
 
     /// Suggests the next command.
@@ -386,6 +396,17 @@ pub fn stderr_width() -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_printed_warnings_are_remembered() {
+        for (format, is_printed) in [(Format::Human, true), (Format::Json, false)] {
+            let out = Out::new(OutputArguments { format });
+            out.note("warning: backups are off");
+            out.note("a default applies");
+            assert_eq!(out.has_warned("backups are off"), is_printed);
+            assert!(!out.has_warned("a default applies"));
+        }
+    }
 
     #[test]
     fn text_wraps_at_word_boundaries_only_on_a_terminal() {

@@ -296,10 +296,12 @@ impl<'a> Watch<'a> {
                 self.give_up_at_ms = deployment.deadline_at_ms.max(units::now_ms()) + 60_000;
             }
 
-            if !progress.restore_point_warning.is_empty() && !self.has_warned_of_point {
+            let missing_point = &progress.restore_point_warning;
+            // The plan has it already, if it could be foreseen.
+            if !missing_point.is_empty() && !self.has_warned_of_point && !self.out.has_warned(missing_point) {
                 self.has_warned_of_point = true;
                 self.screen.clear();
-                crate::confirm::warn(&[format!("{}: {}", self.rollout.app, progress.restore_point_warning)]);
+                crate::confirm::warn(&[format!("{}: {missing_point}", self.rollout.app)]);
             }
             self.screen.show(&progress);
             if progress.over {
