@@ -2,7 +2,7 @@
 //!
 //! A public UDP port is a DNAT, which keeps the client's address but never passes the input rules. So those rules are
 //! evaluated here: once for each interface, and for each source network that they name. Networks nest, so the
-//! narrowest one that has a sender decides as the firewall would.
+//! narrowest one that has a sender decides as the firewall would. A rule that is not understood never opens a port.
 
 use super::foreign;
 use super::inbound::{self, IpVersion, Origin};
@@ -13,6 +13,8 @@ use crate::network::nft::{HookedChain, hooked_chains};
 use crate::network::rules::is_container_bridge;
 use ipnet::Ipv4Net;
 use serde_json::Value;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
 
@@ -29,6 +31,15 @@ pub(in crate::network) struct Datagram<'a> {
     interface: &'a str,
     /// The sender is in this network, and in no narrower one that a rule names.
     source: Ipv4Net,
+    unclear: &'a RefCell<BTreeSet<UnclearRule>>,
+}
+
+/// A rule that names a port, and has a condition that is not understood.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnclearRule {
+    pub port: u16,
+    /// The text by which an operator finds it.
+    pub name: String,
 }
 
 /// The firewall's decision about some senders. In a list, the first that fits a sender counts.
@@ -48,6 +59,7 @@ pub struct Firewall {
     /// Each chain with the listing of its table.
     nftables: Vec<(HookedChain, Value)>,
     interfaces: Vec<String>,
+    unclear: RefCell<BTreeSet<UnclearRule>>,
 }
 
 impl Firewall {
@@ -78,7 +90,13 @@ impl Firewall {
             iptables,
             nftables,
             interfaces: names.filter(leads_outside).take(INTERFACES_MAX).collect(),
+            unclear: RefCell::default(),
         })
+    }
+
+    /// The rules that [`Self::admissions`] has counted against a sender.
+    pub fn into_unclear_rules(self) -> BTreeSet<UnclearRule> {
+        self.unclear.into_inner()
     }
 
     /// The decisions for `port`. The last one is about all other senders.
@@ -106,7 +124,8 @@ impl Firewall {
     fn by_source(&self, port: u16, interface: &str, sources: &[Ipv4Net]) -> Vec<(Ipv4Net, bool)> {
         let mut decisions: Vec<(Ipv4Net, bool)> = Vec::new();
         for source in sources {
-            let is_admitted = self.admits(port, Datagram { interface, source: *source });
+            let is_admitted =
+                self.admits(port, Datagram { interface, source: *source, unclear: &self.unclear });
             let around = decisions.iter().rfind(|(wider, _)| wider.contains(source));
             if around.is_none_or(|(_, is_wider_admitted)| *is_wider_admitted != is_admitted) {
                 decisions.push((*source, is_admitted));
@@ -149,6 +168,10 @@ impl Datagram<'_> {
             Some(prefix) => self.interface.starts_with(prefix),
             None => !pattern.is_empty() && self.interface == pattern,
         }
+    }
+
+    pub(super) fn note_unclear_rule(self, port: u16, name: String) {
+        self.unclear.borrow_mut().insert(UnclearRule { port, name });
     }
 
     pub(super) fn is_from(self, text: &str) -> bool {
@@ -205,6 +228,31 @@ mod tests {
             };
             let found: Vec<String> = firewall.admissions(5353).iter().map(describe).collect();
             assert_eq!(found.join(" "), expected, "{rules}");
+        }
+    }
+
+    #[test]
+    fn rule_that_is_not_understood_opens_no_port_and_is_named() {
+        const ACCEPT: &str = "-A INPUT -p udp --dport 53 -j ACCEPT";
+        const OFFICE: &str = "-A INPUT -p udp --dport 53 -m set --match-set office src -j ACCEPT";
+        const OTHERS: &str = "-A INPUT -p udp --dport 53 -m set ! --match-set office src -j DROP";
+        const FLOOD: &str = "-A INPUT -p udp --dport 53 -m recent --update --seconds 30 --hitcount 6 -j DROP";
+
+        for (rules, is_admitted, unclear) in [
+            ([OFFICE, ""], false, Some(OFFICE)),
+            ([OTHERS, ACCEPT], false, Some(OTHERS)),
+            ([OFFICE, ACCEPT], true, Some(OFFICE)),
+            ([ACCEPT, OTHERS], true, None),
+            ([FLOOD, ACCEPT], true, None),
+            (["-A INPUT -p udp --dport 53 -m limit --limit 9/sec -j ACCEPT", ""], true, None),
+        ] {
+            let iptables = vec![format!("-P INPUT DROP\n{}", rules.join("\n"))];
+            let firewall = Firewall { iptables, ..Firewall::default() };
+            let everyone = Admission { interface: None, source: Ipv4Net::default(), is_admitted };
+            assert_eq!(firewall.admissions(53), [everyone], "{rules:?}");
+
+            let named = firewall.into_unclear_rules().pop_first().map(|rule| rule.name);
+            assert_eq!(named.as_deref(), unclear, "{rules:?}");
         }
     }
 }

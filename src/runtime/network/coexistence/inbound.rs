@@ -3,7 +3,7 @@
 //!
 //! A connection from the host itself would pass over loopback and prove nothing, so the rules are evaluated for a
 //! new connection from outside. A condition that is not understood counts in favour of an open port. `datagrams` uses
-//! the same evaluation for UDP.
+//! the same evaluation for UDP, where such a condition counts against the sender.
 
 use super::datagrams::is_multicast;
 use super::foreign;
@@ -152,6 +152,16 @@ fn evaluate(rules: &str, chain: &str, connection: Connection<'_>, depth: u32) ->
             other if depth < JUMPS_MAX => evaluate(rules, other, connection, depth + 1),
             _ => None,
         };
+        if let Some(datagram) = connection.datagram
+            && applies == Applies::Maybe
+            && (verdict.is_some() || may_return)
+        {
+            datagram.note_unclear_rule(connection.port, format!("{prefix}{rule}"));
+            if verdict == Some(Verdict::Accept) {
+                continue;
+            }
+            return Some(Verdict::Drop);
+        }
         if verdict == Some(Verdict::Accept) || (verdict.is_some() && applies == Applies::Yes && !may_return) {
             return verdict;
         }
@@ -172,6 +182,9 @@ fn applies(conditions: &[&str], connection: Connection<'_>) -> Applies {
             "-s" if datagram.is_some() => datagram.is_some_and(|it| it.is_from(value)),
             "-d" if datagram.is_some() && is_multicast(value) => false,
             "--dst-type" if datagram.is_some() => value == "LOCAL",
+            // A sender's first datagram is within every rate limit.
+            "--limit" | "--limit-burst" if datagram.is_some() => true,
+            "--hitcount" | "--hashlimit-above" if datagram.is_some() => false,
             "--dport" | "--dports" => value.split(',').any(|range| includes(range, port)),
             "--state" | "--ctstate" => value.split(',').any(|state| state == "NEW"),
             "-i" if origin.never_arrives_on(value) => false,

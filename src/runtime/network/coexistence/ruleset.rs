@@ -1,7 +1,7 @@
 //! Evaluates another program's nftables chain, such as firewalld's, for a new connection.
 //!
 //! The rules are read in the format of libnftables-json(5). As in `inbound`, a condition that is not understood
-//! counts in favour of the connection.
+//! counts in favour of a TCP connection, and against a datagram.
 
 use super::datagrams::{Datagram, is_multicast};
 use super::inbound::{Applies, IpVersion, JUMPS_MAX, Origin, Verdict};
@@ -24,7 +24,7 @@ impl Connection<'_> {
         if self.datagram.is_some() { "udp" } else { "tcp" }
     }
 
-    /// The verdict on a datagram opens a port, so a rule that is not understood counts only if it names that port.
+    /// For a datagram, a rule that is not understood counts only if it names the port.
     pub fn settle(self, applies: Applies, names_ports: bool) -> Applies {
         if applies == Applies::Maybe && self.datagram.is_some() && !names_ports {
             Applies::No
@@ -82,7 +82,9 @@ impl Table<'_> {
     /// `None` if the packet returns from the chain.
     fn evaluate(&self, chain: &str, depth: u32) -> Option<Verdict> {
         let rules = self.all("rule").filter(|rule| rule["chain"] == chain);
-        for (applies, action) in rules.flat_map(|rule| self.actions(elements(&rule["expr"]))) {
+        let actions =
+            rules.flat_map(|rule| std::iter::repeat(rule).zip(self.actions(elements(&rule["expr"]))));
+        for (rule, (applies, action)) in actions {
             let kind = kind_of(action);
             let verdict = match kind {
                 "accept" | "queue" | "xt" => Some(Verdict::Accept),
@@ -96,6 +98,16 @@ impl Table<'_> {
             let returns = verdict.is_none() && matches!(kind, "return" | "goto");
             if applies == Applies::Yes && (returns || verdict.is_some()) {
                 return verdict;
+            }
+            if let Some(datagram) = self.connection.datagram
+                && (returns || verdict.is_some())
+            {
+                let name = format!("handle {} in the nftables chain {chain}", rule["handle"]);
+                datagram.note_unclear_rule(self.connection.port, name);
+                if verdict == Some(Verdict::Accept) {
+                    continue;
+                }
+                return Some(Verdict::Drop);
             }
             if returns || verdict == Some(Verdict::Accept) {
                 return Some(Verdict::Accept);
@@ -115,7 +127,8 @@ impl Table<'_> {
         match last.get("vmap") {
             Some(map) => {
                 for pair in self.members(&map["data"]) {
-                    actions.push((applies.min(self.matches(&map["key"], &pair[0], names_ports)), &pair[1]));
+                    let of_key = self.matches(&map["key"], &pair[0], names_ports);
+                    actions.push((self.connection.settle(applies.min(of_key), names_ports), &pair[1]));
                 }
             }
             None => actions.push((applies, last)),
@@ -127,6 +140,14 @@ impl Table<'_> {
     fn applies(&self, statement: &Value, names_ports: bool) -> Applies {
         if matches!(kind_of(statement), "counter" | "log") {
             return Applies::Yes;
+        }
+        // A sender's first datagram is within every rate limit. `inv` stands for `over`.
+        if self.connection.datagram.is_some() && kind_of(statement) == "limit" {
+            return if statement["limit"]["inv"].as_bool() == Some(true) {
+                Applies::No
+            } else {
+                Applies::Yes
+            };
         }
         let condition = &statement["match"];
         let left = &condition["left"];

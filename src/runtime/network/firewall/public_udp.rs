@@ -2,7 +2,7 @@
 //!
 //! A sender that the host's firewall does not admit to a guarded port gets no DNAT, and so meets that firewall.
 
-use crate::network::coexistence::datagrams::{Admission, Firewall};
+use crate::network::coexistence::datagrams::{Admission, Firewall, UnclearRule};
 use crate::network::conntrack::{self, Flow};
 use crate::network::host::Host;
 use crate::network::netlink::Socket;
@@ -39,7 +39,7 @@ impl PublicUdp {
         self.wanted = Some(wanted.clone());
         if !self.admissions.keys().eq(guarded) {
             self.admissions = guarded.iter().map(|port| (*port, Vec::new())).collect();
-            if let Some(warning) = self.read_firewall() {
+            for warning in self.read_firewall() {
                 tracing::warn!("{}", warning.message);
             }
         }
@@ -48,16 +48,16 @@ impl PublicUdp {
 
     /// Follows the host's firewall, and restores the table.
     pub fn repair(&mut self, host: &Host) -> io::Result<Vec<Warning>> {
-        let unreadable = self.read_firewall();
+        let of_firewall = self.read_firewall();
         let mut warnings = self.publish(host)?;
-        warnings.extend(unreadable);
+        warnings.extend(of_firewall);
         Ok(warnings)
     }
 
     /// While the firewall cannot be read, a port keeps its senders, and a new one has none.
-    fn read_firewall(&mut self) -> Option<Warning> {
+    fn read_firewall(&mut self) -> Vec<Warning> {
         if self.admissions.is_empty() {
-            return None;
+            return Vec::new();
         }
 
         let firewall = Firewall::read();
@@ -74,8 +74,21 @@ impl PublicUdp {
                 Err(_) => {}
             }
         }
-        let error = firewall.err()?;
-        Some(Warning { message: format!("public UDP ports cannot follow the host's firewall: {error}") })
+
+        let describe = |UnclearRule { port, name }: UnclearRule| Warning {
+            message: format!(
+                "a firewall rule admits nobody to public UDP port {port}, because its condition cannot be evaluated \
+                 ({name}): put a rule before it that names only the port, a source or an interface"
+            ),
+        };
+        match firewall {
+            Ok(firewall) => firewall.into_unclear_rules().into_iter().map(describe).collect(),
+            Err(error) => {
+                vec![Warning {
+                    message: format!("public UDP ports cannot follow the host's firewall: {error}"),
+                }]
+            }
+        }
     }
 
     /// Publishes the wanted ports, except those that a program of the host uses. Returns a warning for each of those.

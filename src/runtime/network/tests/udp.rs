@@ -146,6 +146,7 @@ fn a_new_public_port_obeys_nftables() {
     for (command, expected) in [
         ("add chain inet wall input { type filter hook input priority 0; policy drop; }", false),
         ("add rule inet wall input tcp dport 53 accept", false),
+        ("add rule inet wall input udp dport 53 meta mark 7 accept", false),
         ("add rule inet wall input ip saddr 192.0.2.0/24 udp dport 53 accept", false),
         ("add rule inet wall input ip saddr { 10.0.0.1, 203.0.113.0/24 } udp dport { 53, 123 } accept", true),
     ] {
