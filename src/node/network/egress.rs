@@ -59,7 +59,9 @@ impl Egress {
         let mut containers = self.containers();
         for (key, address, caller) in adopted {
             let Some(found) = container(*address, caller) else { continue };
-            if let Some(limit) = saved.get(&found.address).filter(|_| found.rehearsal_grants.is_none()) {
+            if found.rehearsal_grants.is_none()
+                && let Some(limit) = saved.get(&found.address)
+            {
                 containers.limits.insert(found.app.clone(), limit.clone());
             }
             containers.running.insert(key.clone(), found);
