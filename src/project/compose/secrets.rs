@@ -61,13 +61,7 @@ impl Service<'_> {
                     self.manifest["env"][variable] = secret;
                 }
             } else if strings(&words).any(|word| project.has_secret(word)) {
-                self.report(
-                    key,
-                    Changed(
-                        "it has a password, which is stored unencrypted and shown to the tenant's viewers"
-                            .into(),
-                    ),
-                );
+                self.report(key, Changed("it has a password, which the tenant's viewers can read".into()));
             }
         }
     }

@@ -108,7 +108,7 @@ impl App {
     pub(super) fn set_variable(&mut self, name: &str, value: &str, node: &Node<'_>) {
         report_old_host(value, node);
         if password_in(name, value).is_some_and(|password| password.parse::<u32>().is_err()) {
-            node.change("it is stored unencrypted; if it is a password, use `nodectl secret set`");
+            node.change("it stays a plain variable; if it is a password, use `nodectl secret set`");
         }
         self.declare(name);
         self.insert("env", name, value, node);

@@ -289,7 +289,8 @@ impl Step {
             reply => reply.map_err(from_status)?.into_inner(),
         };
         if plan.reused && plan.compared_with == Some(plan.release) {
-            self.notes.push(format!("{} keeps its passwords unencrypted until its next change", plain.name));
+            self.notes
+                .push(format!("{} keeps its passwords as plain variables until its next change", plain.name));
             self.app = plain;
         }
         Ok(())

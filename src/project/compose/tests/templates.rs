@@ -287,7 +287,7 @@ fn a_password_in_pre_stop_becomes_a_secret_or_is_reported() {
         let mut request = request(&compose, None);
         request.record.variables.insert("PASSWORD".into(), "hunter2".into());
         let (older, _dir) = deploy(&request);
-        assert!(format!("{:?}", older.keys).contains("stored unencrypted"), "{command}");
+        assert!(format!("{:?}", older.keys).contains("viewers can read"), "{command}");
 
         request.record.uses_level_5 = true;
         let (project, _dir) = deploy(&request);
