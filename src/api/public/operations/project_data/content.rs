@@ -52,7 +52,7 @@ pub struct Service {
     secrets: BTreeMap<String, String>,
     /// It becomes part of a copy, which gets none of the original's attachments.
     #[serde(default)]
-    is_copy: bool,
+    pub is_copy: bool,
 }
 
 impl Content {

@@ -11,25 +11,45 @@ use std::collections::BTreeSet;
 
 /// Gives the release's app the attachments that it had, as far as their databases exist and their variables are free.
 pub(super) fn attach(transaction: &mut Transaction, release: &Release) {
-    let app = &release.app;
-    let network = &release.spec.network;
-    for (variable, name) in &network.attached {
-        let key = AppKey { tenant: app.tenant.clone(), app: name.clone() };
-        let Some(database) = transaction.state().database(&key) else { continue };
-        let is_in_manifest = network.databases.iter().any(|entry| {
-            entry.database == *name
-                && entry.variable.as_deref().unwrap_or(database.engine.variable()) == variable
-        });
-        if is_in_manifest || database.attachments.contains_key(&app.app) {
-            continue;
-        }
-
-        let change = Change::Attach { app: app.app.clone(), variable: variable.clone() };
+    for (variable, key) in missing_attachments(transaction.state(), &release.app, &release.spec) {
+        let change = Change::Attach { app: release.app.app.clone(), variable };
         let mut trial = transaction.clone();
         if trial.add(change.of(&key, Vec::new())).is_ok() {
             *transaction = trial;
         }
     }
+}
+
+/// A warning for each attachment that [`attach`] could not make. `restored` is the state after the restore.
+pub(super) fn lost_attachments(restored: &ClusterState, content: &Content) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for service in content.services.values().filter(|service| !service.is_copy) {
+        let app = &service.release.app;
+        for (variable, key) in missing_attachments(restored, app, &service.release.spec) {
+            warnings.push(format!(
+                "app {app} cannot get database {key} back as {variable}: after the restore, run \
+                 `nodectl db attach {key} -a {app}`"
+            ));
+        }
+    }
+    warnings
+}
+
+/// The existing databases that `db attach` had given to `spec` and that `app` lacks now, each with its variable.
+fn missing_attachments(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec<(String, AppKey)> {
+    let mut missing = Vec::new();
+    for (variable, name) in &spec.network.attached {
+        let key = AppKey { tenant: app.tenant.clone(), app: name.clone() };
+        let Some(database) = state.database(&key) else { continue };
+        let is_in_manifest = spec.network.databases.iter().any(|entry| {
+            entry.database == *name
+                && entry.variable.as_deref().unwrap_or(database.engine.variable()) == variable
+        });
+        if !is_in_manifest && !database.attachments.contains_key(&app.app) {
+            missing.push((variable.clone(), key));
+        }
+    }
+    missing
 }
 
 /// A warning for each database that the services use.
@@ -79,6 +99,39 @@ fn first_database(state: &ClusterState, tenant: &TenantName, spec: &AppSpec) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodectl_model::database::{Database, Engine};
+    use nodectl_model::time::Timestamp;
+    use nodectl_scheduler::testing::key;
+    use std::sync::Arc;
+
+    #[test]
+    fn attachment_is_missing_while_its_database_exists_without_it() {
+        let mut spec = nodectl_model::manifest::parse("f", "app = 'shop'").unwrap().spec;
+        spec.network.attached.insert("URL".to_owned(), key("main").app);
+        let mut state = ClusterState::default();
+        assert!(missing_attachments(&state, &key("shop"), &spec).is_empty());
+
+        let mut database = Database {
+            key: key("main"),
+            id: "0".repeat(32),
+            engine: Engine::Postgres,
+            major: 19,
+            members: 1,
+            skipped_slots: 0,
+            origin: Default::default(),
+            set_aside_from: None,
+            attachments: Default::default(),
+            roles: Default::default(),
+            created_at: Timestamp::from_unix_ms(0),
+            modified: 0,
+        };
+        state.databases.insert(key("main"), Arc::new(database.clone()));
+        assert_eq!(missing_attachments(&state, &key("shop"), &spec), [("URL".to_owned(), key("main"))]);
+
+        database.attachments.insert(key("shop").app, "URL".to_owned());
+        state.databases.insert(key("main"), Arc::new(database));
+        assert!(missing_attachments(&state, &key("shop"), &spec).is_empty());
+    }
 
     #[test]
     fn only_a_managed_database_holds_up_a_copy() {

@@ -110,7 +110,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
             );
         }
 
-        let targets = self.rehearse_restore(&state, &target, &content, &mut plan)?;
+        let (targets, warnings) = self.rehearse_restore(&state, &target, &content, &mut plan)?;
         let mut pins = Vec::new();
         for service in content.services.values() {
             pins.extend(Box::pin(self.restore_images(&service.release)).await?);
@@ -126,6 +126,7 @@ impl v1::project_backups_server::ProjectBackups for Api {
 
         let apps: Vec<AppName> = plan.services.values().chain(&plan.removed).cloned().collect();
         let started = self.start_project_operation(&target, plan, &content).await?;
+        let started = Response::new(with_warnings(started.into_inner(), warnings));
         if self.is_dry_run {
             return Ok(started);
         }
@@ -201,14 +202,14 @@ impl Api {
     }
 
     /// Installs and starts the releases in a copy of the state, so that a refusal comes before anything stops. That
-    /// also shows the owner and the node of each volume.
+    /// also shows the owner and the node of each volume, and the warnings about lost attachments.
     fn rehearse_restore(
         &self,
         state: &ClusterState,
         project: &AppKey,
         content: &Content,
         plan: &mut ProjectData,
-    ) -> Result<Vec<SwapTarget>, Fault> {
+    ) -> Result<(Vec<SwapTarget>, Vec<String>), Fault> {
         let set_suspended = |app: &AppName, suspended: bool| {
             let key = AppKey { tenant: project.tenant.clone(), app: app.clone() };
             state.suspension_action("rehearsal", &key, suspended)
@@ -257,7 +258,8 @@ impl Api {
                     .push(unmounted().map_or_else(|| volume.name.clone(), |key| key.to_string()));
             }
         }
-        Ok(project_data::targets(with_new_apps, project, plan, self.store.now().unix_ms)?)
+        let targets = project_data::targets(with_new_apps, project, plan, self.store.now().unix_ms)?;
+        Ok((targets, databases::lost_attachments(transaction.state(), content)))
     }
 }
 
