@@ -1,29 +1,19 @@
 //! Tests of the model's rules that need placed instances, and therefore the scheduler.
 
 mod configs;
-mod dependencies;
-mod dependency_requests;
+mod data;
 mod deploys;
-mod dns;
-mod host_claims;
 mod image_retention;
-mod internal_names;
-mod kept_layers;
-mod kept_secrets;
-mod network_policy;
+mod network;
 mod off_hours;
 mod operations;
-mod outside;
 mod platforms;
 mod projections;
 mod projects;
-mod restore_points;
 mod reverts;
 mod rewinds;
 mod secrets;
 mod self_service;
 mod storage_quotas;
-mod task_volumes;
 mod tenants;
 mod uptests;
-mod volume_use;

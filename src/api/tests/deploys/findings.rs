@@ -1,7 +1,7 @@
 //! A plan has the findings of its deploy, on every path, and a consent covers only the finding that it names.
 
-use super::World;
-use super::dry_runs::dry_run;
+use crate::tests::World;
+use crate::tests::dry_runs::dry_run;
 use nodectl_model::finding::{Finding, Level};
 use nodectl_proto::v1::{self, edits_client::EditsClient};
 use nodectl_proto::{UNBUILT_IMAGE, rpc};

@@ -1,6 +1,6 @@
 //! Environments of a manifest that share a tenant with production.
 
-use super::World;
+use crate::tests::World;
 use nodectl_model::app::AppSpec;
 use nodectl_proto::v1::{self, databases_client::DatabasesClient, edits_client::EditsClient};
 use nodectl_scheduler::testing::key;

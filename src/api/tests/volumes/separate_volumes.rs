@@ -1,6 +1,6 @@
 //! A second instance of a web process with a volume.
 
-use super::{World, node_facts};
+use crate::tests::{World, node_facts};
 use nodectl_model::app::volume::Source;
 use nodectl_model::command::{Action, NodeFacts};
 use nodectl_model::ids::{NodeId, NodeName};

@@ -1,6 +1,6 @@
 //! Changes of routes alone, which restart nothing.
 
-use super::World;
+use crate::tests::World;
 use nodectl_model::app::{App, Stage};
 use nodectl_model::command::{Action, Report};
 use nodectl_model::ids::{InstanceId, NodeId, ReleaseNumber};
@@ -146,7 +146,8 @@ async fn a_dry_run_names_no_replaced_instance() {
     let world = shop().await;
     let set = vec!["route.a.test.compress=true".to_owned()];
     let request = v1::EditRequest { app: "shop".into(), set, ..Default::default() };
-    let dry_run = super::dry_runs::dry_run(&world, nodectl_proto::rpc::edits::SET, request).await.unwrap();
+    let dry_run =
+        crate::tests::dry_runs::dry_run(&world, nodectl_proto::rpc::edits::SET, request).await.unwrap();
     assert_eq!(dry_run.effects, ["v2 of shop replaces v1."]);
 }
 

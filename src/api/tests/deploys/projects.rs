@@ -1,9 +1,9 @@
 //! Changes to a project during its restore, and the project's record.
 
-use super::World;
-use super::memory::Memory;
 use crate::Store;
 use crate::auth::Credential;
+use crate::tests::World;
+use crate::tests::memory::Memory;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::backup::project::{INDEX, ProjectBackup, path};
 use nodectl_model::cluster::records::PROJECT_BACKUP;

@@ -1,6 +1,6 @@
 //! The builds that a plan may run, and the plans of source that was not built.
 
-use super::World;
+use crate::tests::World;
 use nodectl_proto::UNBUILT_IMAGE;
 use nodectl_proto::v1::{self, build_spec::Method, tasks_client::TasksClient};
 

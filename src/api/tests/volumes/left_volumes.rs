@@ -1,6 +1,6 @@
 //! Changes after which an app would not mount one of its volumes.
 
-use super::World;
+use crate::tests::World;
 use nodectl_proto::v1::{self, edits_client::EditsClient};
 use tonic::{Code, Status};
 

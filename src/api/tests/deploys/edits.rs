@@ -1,6 +1,6 @@
 //! Edits, exports, an app's own secrets and domains, through the API.
 
-use super::World;
+use crate::tests::World;
 use nodectl_model::app::{App, AppSpec};
 use nodectl_proto::v1::{self, edits_client::EditsClient, rolled_app::What};
 use nodectl_scheduler::testing::key;

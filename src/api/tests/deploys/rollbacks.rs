@@ -1,6 +1,6 @@
 //! The things that a rollback or a revert keeps, and the release command that it skips.
 
-use super::World;
+use crate::tests::World;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::{AppSpec, DeploymentStatus, Stage};
 use nodectl_model::command::{Action, Change, ChangeKind};

@@ -1,6 +1,6 @@
 //! The volumes for an image's `VOLUME`, through deploys, edits and exports.
 
-use super::World;
+use crate::tests::World;
 use nodectl_model::app::volume::layer_files::{DataPath, LayerFiles};
 use nodectl_proto::v1::{self, deploy_request::Source, edits_client::EditsClient};
 use nodectl_scheduler::testing::key;

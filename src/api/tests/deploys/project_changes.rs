@@ -1,7 +1,7 @@
 //! A project's removal and deploy as single calls: all or nothing, their dry runs, and their size.
 
-use super::World;
-use super::dry_runs::dry_run;
+use crate::tests::World;
+use crate::tests::dry_runs::dry_run;
 use nodectl_model::operation::Plan;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::project_lifecycle_client::ProjectLifecycleClient;

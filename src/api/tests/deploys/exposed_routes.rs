@@ -1,6 +1,6 @@
 //! Routes that bypass the protection of their host, or ask for a password over plain HTTP.
 
-use super::World;
+use crate::tests::World;
 use nodectl_model::ids::NodeId;
 use nodectl_model::project::routing_table;
 use nodectl_proto::v1::{self, edits_client::EditsClient};

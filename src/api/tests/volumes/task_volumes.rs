@@ -1,6 +1,6 @@
 //! The deploy from which an app's tasks mount its volumes.
 
-use super::World;
+use crate::tests::World;
 use nodectl_proto::v1::{self, edits_client::EditsClient};
 use nodectl_scheduler::testing::key;
 use std::sync::Arc;

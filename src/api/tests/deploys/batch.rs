@@ -1,6 +1,6 @@
 //! Several deploys that are planned as a whole.
 
-use super::World;
+use crate::tests::World;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{NodeId, TenantName};
 use nodectl_model::project::routing_table;

@@ -1,6 +1,6 @@
 //! Configs: setting them, merging them into releases, showing their origins, and rolling them out.
 
-use super::World;
+use crate::tests::World;
 use nodectl_proto::v1;
 use nodectl_proto::v1::config_client::ConfigClient;
 use nodectl_proto::v1::config_key::Owner;

@@ -1,6 +1,6 @@
 //! Listing, comparing and rolling back releases.
 
-use super::World;
+use crate::tests::World;
 use nodectl_proto::v1;
 use tonic::Code;
 
