@@ -1,8 +1,8 @@
 //! Memory limits of cgroups, and the memory that the host has in total and free.
 
 use super::{CgroupPath, Layout, read_counters, value_of};
+use std::fs;
 use std::path::PathBuf;
-use std::{fs, io};
 
 /// The memory that this node may use: the machine's, or the lowest limit on this process's cgroup and its
 /// ancestors. `None` if /proc is not mounted.
@@ -28,20 +28,7 @@ pub fn available_with_swap_bytes() -> Option<u64> {
     Some(meminfo_bytes("MemAvailable:")? + meminfo_bytes("SwapFree:").unwrap_or(0))
 }
 
-/// Whether an OCI configuration leaves no room for swap. Its `swap` limits memory and swap together.
-pub(crate) fn forbids_swap(resources: &oci_spec::runtime::LinuxResources) -> bool {
-    let memory = resources.memory().as_ref();
-    memory.is_some_and(|memory| memory.limit().is_some_and(|limit| limit > 0 && memory.swap() == Some(limit)))
-}
-
 impl CgroupPath {
-    /// Keeps the group from swapping on v2. libcgroups 0.7 skips a limit of 0 instead of writing it.
-    pub(crate) fn forbid_swap(&self) -> io::Result<()> {
-        let file = self.file("memory", "memory.swap.max");
-        // The file is missing on v1, and on a kernel without swap accounting.
-        if file.exists() { fs::write(file, "0") } else { Ok(()) }
-    }
-
     /// Whether the group ran into its own limit, as opposed to a shortage on the host. `None` once it is gone.
     pub(crate) fn reached_memory_limit(&self) -> Option<bool> {
         match self.layout {

@@ -253,10 +253,6 @@ impl Inner {
                     return None;
                 }
                 cpu_weights::restore(&order);
-                // Version 0.2 let its containers swap.
-                if order.resources.memory_bytes.is_some() {
-                    let _ = order.cgroup.forbid_swap();
-                }
                 let address = snapshot.address.parse().ok();
                 let link = Link::open(socket, buffer, snapshot.started, remains.clone());
                 return Some(Container::new(self.clone(), order, remains, &snapshot, address, link));

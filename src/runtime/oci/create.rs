@@ -115,11 +115,6 @@ fn fork_and_make(
 ) -> Result<(), Error> {
     let devices = device_rules(&spec);
     let waits_for_memory = waits_for_memory(&spec);
-    let forbids_swap = spec
-        .linux()
-        .as_ref()
-        .and_then(|linux| linux.resources().as_ref())
-        .is_some_and(cgroup::memory::forbids_swap);
     let agent = filters.notifies.then(|| Agent::of(&spec));
     let wrap = |error| Error::io("fork", error);
     let (ours, its) = UnixStream::pair().map_err(wrap)?;
@@ -154,10 +149,6 @@ fn fork_and_make(
     if group.layout == Layout::V1 && waits_for_memory {
         fs::write(group.file("memory", "memory.oom_control"), "1")
             .map_err(|error| Error::io("keep the kernel from killing for want of memory", error))?;
-    }
-
-    if forbids_swap {
-        group.forbid_swap().map_err(|error| Error::io("set the swap limit", error))?;
     }
 
     container.write().map_err(|error| Error::io("write the container's state", error))?;

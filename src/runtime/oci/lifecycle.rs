@@ -300,12 +300,7 @@ pub(super) fn update(root: &Path, args: &Update) -> Result<(), Error> {
         freezer_state: None,
     };
     let group = &container.record.cgroup;
-    manager(group)?.apply(&options).map_err(|error| Error::Making(chain(&error)))?;
-
-    if crate::cgroup::memory::forbids_swap(&resources) {
-        group.forbid_swap().map_err(|error| Error::io("set the swap limit", error))?;
-    }
-    Ok(())
+    manager(group)?.apply(&options).map_err(|error| Error::Making(chain(&error)))
 }
 
 /// The file's limits, with those of the command line over them.

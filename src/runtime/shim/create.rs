@@ -191,9 +191,6 @@ fn create_container(order: &ContainerConfig) -> Result<Created, Error> {
         if let (false, Some(milli)) = (makes_group, order.resources.cpu_milli) {
             order.cgroup.set_cpu(milli).map_err(io_error("set the container's CPU weight"))?;
         }
-        if order.resources.memory_bytes.is_some() {
-            order.cgroup.forbid_swap().map_err(io_error("set the container's swap limit"))?;
-        }
     }
 
     order.cgroup.kill_as_one();
