@@ -2,11 +2,10 @@
 //! libcontainer, used by the shim (`shim::maker`) and the OCI command line (`oci::create`).
 //!
 //! Runs in a separate process ([`forked`](super::forked)), because libcontainer changes its caller's
-//! cgroups, `oom_score_adj`, dumpable flag and working directory. Other libcontainer 0.7 behaviour worked
+//! cgroups, `oom_score_adj`, dumpable flag and working directory. Other libcontainer behaviour worked
 //! around here: it has no system call filter without libseccomp; it drops capabilities before a filter could
-//! be installed; it parses mount propagation but ignores it; it joins the caller's session keyring; it keeps
-//! the caller's supplementary groups if the spec lists none; it does not report an execve failure after the
-//! start.
+//! be installed; it joins the caller's session keyring; it keeps the caller's supplementary groups if the spec
+//! lists none; it does not report an execve failure after the start.
 
 use crate::create::confine::{CapabilitySets, Confinement};
 use crate::create::init;

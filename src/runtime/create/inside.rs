@@ -1,10 +1,9 @@
 //! The final setup steps in the container's own process, inside its root and with its IDs, before
 //! capabilities are dropped.
 //!
-//! Works around libcontainer 0.7, which ignores mount propagation; lacks `tmpcopyup`, which podman requests;
-//! creates devices in any directory bound at /dev; makes its read-only paths non-executable; reopens
-//! /dev/null read-only; leaves the terminal's initial size and owner; and shares the creator's session
-//! keyring with the process.
+//! libcontainer applies propagation and `tmpcopyup` to whatever a path leads to, which may be a volume of the
+//! host; creates devices in any directory bound at /dev; makes its read-only paths non-executable; leaves the
+//! terminal to root; and shares the creator's session keyring with the process.
 
 use crate::create::{confine, hooks};
 use crate::host::sys;
@@ -18,8 +17,7 @@ use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use serde_json::Value;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -31,8 +29,6 @@ pub struct Inside {
     pub mounts: Vec<Finish>,
     /// The name of a new session keyring for the process.
     pub keyring: Option<String>,
-    /// Rows and columns of its terminal.
-    pub console_size: Option<(u16, u16)>,
     /// The user who is given the container's terminal, so that the process can reopen /dev/stdout.
     pub terminal_owner: Option<u32>,
     pub masks: Masks,
@@ -154,7 +150,6 @@ impl Inside {
     /// # Errors
     /// A system call fails.
     pub fn finish(&self) -> io::Result<()> {
-        reopen_null().map_err(|error| named("open /dev/null", &error))?;
         let is_in = as_root(|| {
             self.mount()?;
             let Some(dir) = &self.dir else { return Ok(true) };
@@ -175,10 +170,6 @@ impl Inside {
 
         if let Some(name) = &self.keyring {
             join_keyring(name).map_err(|error| named("make a session keyring", &error))?;
-        }
-        if let Some((rows, columns)) = self.console_size {
-            sys::resize(io::stdin(), rows, columns)
-                .map_err(|error| named("set the size of the terminal", &error))?;
         }
         if let Some(uid) = self.terminal_owner {
             let _ = rustix::fs::fchown(io::stdin(), Some(rustix::process::Uid::from_raw(uid)), None);
@@ -219,29 +210,6 @@ impl Inside {
         state["pid"] = std::process::id().into();
         hooks::run(start, &state).map_err(|error| io::Error::other(chain(&error)))
     }
-}
-
-/// Reopens standard streams that point to /dev/null on the container's own /dev/null, read-write.
-fn reopen_null() -> io::Result<()> {
-    let null = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
-    let device = null.metadata()?.rdev();
-    let is_null = |stream: BorrowedFd<'_>| {
-        let found = rustix::fs::fstat(stream);
-        found.is_ok_and(|found| {
-            FileType::from_raw_mode(found.st_mode).is_char_device() && found.st_rdev == device
-        })
-    };
-    if is_null(io::stdin().as_fd()) {
-        nix::unistd::dup2_stdin(&null)?;
-    }
-    if is_null(io::stdout().as_fd()) {
-        nix::unistd::dup2_stdout(&null)?;
-    }
-    if is_null(io::stderr().as_fd()) {
-        nix::unistd::dup2_stderr(&null)?;
-    }
-
-    Ok(())
 }
 
 fn named(operation: &str, error: &io::Error) -> io::Error {

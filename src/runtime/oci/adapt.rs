@@ -112,8 +112,6 @@ fn adapt_process(process: &mut Process, inside: &mut Inside, rootfs: &Path) {
 
     if process.terminal().unwrap_or(false) {
         inside.terminal_owner = Some(user.uid());
-        let side = |n: u64| u16::try_from(n).unwrap_or(u16::MAX);
-        inside.console_size = process.console_size().map(|size| (side(size.height()), side(size.width())));
     }
 
     let mut env = process.env().clone().unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Handles bind mounts over /dev or /dev/null.
 //!
-//! Devices would be made in a folder of the host, and libcontainer 0.7 insists on a null device. So it is given the mount
+//! Devices would be made in a folder of the host, and libcontainer insists on a null device. So it is given the mount
 //! beside its place, and the container's process puts it there ([`Aside`]).
 
 use super::config::is_bind;

@@ -1,6 +1,6 @@
 //! Stops mounts in a private volume from propagating to the host when the root is shared.
 //!
-//! libcontainer 0.7 forgets a mount's propagation, and we can set it only once all is mounted. Under a shared root a
+//! libcontainer sets a mount's propagation by path, so we set it ourselves, once all is mounted. Under a shared root a
 //! volume would be a peer of the host's mount until then, and whatever an image's link leads into it would be mounted on
 //! the host, too. So the container is given a mount namespace in which a copy of each source waits, parted from the host
 //! already where it is to be (docs/design/0010).

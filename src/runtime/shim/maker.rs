@@ -1,6 +1,6 @@
 //! The short-lived setup process: builds the root and spec, and calls libcontainer.
 //!
-//! It is a separate process because creation changes the caller's mounts and cgroups, and libcontainer 0.7
+//! It is a separate process because creation changes the caller's mounts and cgroups, and libcontainer
 //! also changes its `oom_score_adj`, dumpable flag and working directory. The container's first process is
 //! still a child of the shim (`as_sibling`).
 //!
