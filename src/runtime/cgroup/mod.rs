@@ -296,17 +296,6 @@ impl CgroupPath {
         fs::read_to_string(self.file("freezer", file)).is_ok_and(|state| state.starts_with(frozen))
     }
 
-    /// Whether swap limits are supported: kernels can be built or booted without swap accounting.
-    pub fn counts_swap(&self) -> bool {
-        match self.layout {
-            Layout::V2 => {
-                // The root has no such file; any group below it has.
-                self.parent().file("memory", "memory.swap.max").exists()
-            }
-            Layout::V1 => Path::new(MOUNT).join("memory/memory.memsw.limit_in_bytes").exists(),
-        }
-    }
-
     /// Reserves a quarter of the host's pids, however many containers the cgroup has: with none left, even
     /// login fails. Best effort, since each container has its own limit.
     pub fn leave_processes_to_host(&self) {

@@ -67,8 +67,10 @@ pub(crate) fn leave(cgroup: &CgroupPath) {
 /// # Errors
 /// A controller is missing, or the kernel rejects a value, such as a memory limit below current usage.
 pub(crate) fn limit(cgroup: &CgroupPath, limits: &Resources) -> io::Result<()> {
+    // Kernels can be built or booted without swap accounting.
+    let counts_swap = cgroup.file("memory", "memory.memsw.limit_in_bytes").exists();
     let counts_sockets = cgroup.file("memory", "memory.kmem.tcp.limit_in_bytes").exists();
-    for (controller, file, value) in settings(limits, cgroup.counts_swap(), counts_sockets) {
+    for (controller, file, value) in settings(limits, counts_swap, counts_sockets) {
         fs::write(cgroup.file(controller, file), value.to_string())
             .map_err(|error| io::Error::new(error.kind(), format!("{file} to {value}: {error}")))?;
     }

@@ -34,7 +34,7 @@ pub struct Scene<'a> {
 /// How the cgroup is created, and what the container sees of it.
 pub enum Groups<'a> {
     /// libcontainer creates it in the unified hierarchy.
-    Libcontainer { counts_swap: bool },
+    Libcontainer,
     /// The cgroup already exists, with this process in it. `path` is passed to libcontainer; `view` is
     /// mounted as the container's /sys/fs/cgroup.
     Made { path: &'a str, view: PathBuf },
@@ -158,7 +158,7 @@ fn mounts(groups: &Groups<'_>) -> Result<Vec<Mount>, OciSpecError> {
         mount("/dev/mqueue", "mqueue", Path::new("mqueue"), &["nosuid", "noexec", "nodev"])?,
         mount("/sys", "sysfs", Path::new("sysfs"), &["nosuid", "noexec", "nodev", "ro"])?,
         match groups {
-            Groups::Libcontainer { .. } => {
+            Groups::Libcontainer => {
                 let options = ["nosuid", "noexec", "nodev", "ro"];
                 mount("/sys/fs/cgroup", "cgroup", Path::new("cgroup"), &options)?
             }
@@ -197,9 +197,9 @@ fn linux(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Linux, OciSpecErr
     ]);
 
     let linux = match &scene.groups {
-        Groups::Libcontainer { counts_swap } => LinuxBuilder::default()
-            .cgroups_path(&order.cgroup.path)
-            .resources(resources(&order.resources, *counts_swap)?),
+        Groups::Libcontainer => {
+            LinuxBuilder::default().cgroups_path(&order.cgroup.path).resources(resources(&order.resources)?)
+        }
         Groups::Made { path, .. } => LinuxBuilder::default().cgroups_path(*path),
     };
 
@@ -213,7 +213,7 @@ fn linux(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Linux, OciSpecErr
 
 /// All limits except two that the shim sets: the pid limit, after the setup processes exit, and the CPU
 /// weight, because libcontainer gives a tenth of a core a sixth of one core's weight.
-fn resources(limits: &Resources, counts_swap: bool) -> Result<LinuxResources, OciSpecError> {
+fn resources(limits: &Resources) -> Result<LinuxResources, OciSpecError> {
     let mut cpu = LinuxCpuBuilder::default();
     if let Some(milli) = limits.cpu_max_milli {
         let quota = i64::try_from(v1::quota_us(milli)).unwrap_or(i64::MAX);
@@ -223,10 +223,8 @@ fn resources(limits: &Resources, counts_swap: bool) -> Result<LinuxResources, Oc
     let mut resources = LinuxResourcesBuilder::default().cpu(cpu.build()?);
     if let Some(bytes) = limits.memory_bytes {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-        let mut memory = LinuxMemoryBuilder::default().limit(bytes);
-        if counts_swap {
-            memory = memory.swap(bytes); // memory and swap together: none beyond memory
-        }
+        // `swap` limits memory and swap together, so this allows no swap.
+        let memory = LinuxMemoryBuilder::default().limit(bytes).swap(bytes);
         resources = resources.memory(memory.build()?);
     }
 

@@ -145,7 +145,7 @@ fn inside(order: &ContainerConfig) -> Inside {
 fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result<Groups<'a>, Error> {
     let group = &order.cgroup;
     if group.layout == Layout::V2 {
-        return Ok(Groups::Libcontainer { counts_swap: group.counts_swap() });
+        return Ok(Groups::Libcontainer);
     }
 
     // Without a v2 tree, libcontainer moves its processes into the cgroup itself and kills the whole cgroup
