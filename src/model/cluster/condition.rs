@@ -5,6 +5,7 @@
 //! A lost quorum cannot be stored, so the server that notices it adds [`Condition::quorum_lost`].
 
 use super::node_event;
+use crate::app::volume::copies::program;
 use crate::app::volume::{VolumeKey, start_failure};
 use crate::apply::Effects;
 use crate::cluster::node::{Node, NodeStatus};
@@ -286,6 +287,8 @@ pub struct Condition {
     pub node: Option<NodeName>,
     pub app: Option<AppKey>,
     pub message: String,
+    /// Replaces `message` in an alert, if its advice would do harm once the condition has ended.
+    pub alert_message: Option<String>,
 }
 
 impl Condition {
@@ -302,7 +305,7 @@ impl Condition {
             "quorum is lost: changes need {} of the {voters} voting servers, and {names} cannot be reached",
             voters / 2 + 1
         );
-        Self { kind: Kind::QuorumLost, node: None, app: None, message }
+        Self { kind: Kind::QuorumLost, node: None, app: None, message, alert_message: None }
     }
 
     pub(super) fn duplicate_identity(node: &Node) -> Self {
@@ -319,11 +322,12 @@ impl Condition {
             node: Some(node.name.clone()),
             app: None,
             message: format!("node {} {finding}", node.name),
+            alert_message: None,
         }
     }
 
     fn of_app(kind: Kind, app: &AppKey, message: String) -> Self {
-        Self { kind, node: None, app: Some(app.clone()), message }
+        Self { kind, node: None, app: Some(app.clone()), message, alert_message: None }
     }
 
     /// Its node, or else its app. Empty for a condition of the whole cluster.
@@ -387,12 +391,8 @@ impl ClusterState {
         }
 
         for record in self.volumes.values().filter(|record| !self.nodes.contains_key(&record.node)) {
-            let message = format!(
-                "volume {} is on a node that left the cluster{}",
-                record.key,
-                self.fallback_advice(&record.key)
-            );
-            all.push(Condition::of_app(Kind::VolumeStranded, &record.key.app, message));
+            let problem = format!("volume {} is on a node that left the cluster", record.key);
+            all.push(self.lost_volume(Kind::VolumeStranded, &record.key, problem));
         }
         all.extend(self.missing_volumes());
         all.extend(self.unwrapped_keys());
@@ -417,9 +417,17 @@ impl ClusterState {
         all
     }
 
-    /// Continues the message about a lost volume; empty if it has no other copy.
-    fn fallback_advice(&self, key: &VolumeKey) -> String {
-        self.best_fallback(key, self.now).map_or_else(String::new, |copy| format!("; {}", copy.advice(self)))
+    /// The condition of a lost volume, with advice if it has another copy.
+    fn lost_volume(&self, kind: Kind, key: &VolumeKey, problem: String) -> Condition {
+        let app = &key.app;
+        let Some(copy) = self.best_fallback(key, self.now) else {
+            return Condition::of_app(kind, app, problem);
+        };
+
+        // An alert may be read after the volume is back, when the copy's command would restore older data.
+        let alert_message = format!("{problem}; `{} why {app}` names its newest copy", program(app));
+        let condition = Condition::of_app(kind, app, format!("{problem}; {}", copy.advice(self)));
+        Condition { alert_message: Some(alert_message), ..condition }
     }
 
     fn missing_volumes(&self) -> BTreeSet<Condition> {
@@ -429,13 +437,9 @@ impl ClusterState {
             let keys = self.spec_of(instance).map(|spec| spec.volume_keys(&instance.app, instance.slot));
             let records = keys.iter().flatten().filter_map(|key| self.volumes.get(key));
             for record in records.filter(|record| record.is_reported_missing(instance)) {
-                let message = format!(
-                    "volume {} held data, but is missing from the disk of {}{}",
-                    record.key,
-                    node.name,
-                    self.fallback_advice(&record.key)
-                );
-                conditions.insert(Condition::of_app(Kind::VolumeMissing, &instance.app, message));
+                let problem =
+                    format!("volume {} held data, but is missing from the disk of {}", record.key, node.name);
+                conditions.insert(self.lost_volume(Kind::VolumeMissing, &record.key, problem));
             }
         }
 

@@ -72,6 +72,7 @@ impl ClusterState {
             node: None,
             app: None,
             message: message.to_owned(),
+            alert_message: None,
         })
     }
 }

@@ -266,6 +266,7 @@ impl ClusterState {
                 node: None,
                 app: service.app().cloned(),
                 message,
+                alert_message: None,
             })
         })
     }

@@ -3,7 +3,6 @@
 use super::{Inputs, Observation, ZONE_DOWN};
 use crate::alert::describe_down_apps;
 use crate::alert::records::Alert;
-use nodectl_model::app::volume::copies::program;
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{NodeId, Zone};
@@ -96,16 +95,12 @@ pub(super) fn conditions(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec
             continue;
         }
 
-        // An alert may be read after the volume is back, when the condition's command would restore older data.
         let mut finding = condition.to_finding();
-        let app = condition.app;
-        if matches!(kind, Kind::VolumeMissing | Kind::VolumeStranded)
-            && let Some(app) = &app
-            && let Some((problem, _)) = condition.message.split_once("; ")
-        {
-            finding.text = format!("{problem}; `{} why {app}` names its newest copy", program(app));
+        if let Some(message) = condition.alert_message {
+            finding.text = message;
         }
 
+        let app = condition.app;
         let mut alert = Alert::of_finding(&finding, app.as_ref());
         if kind == Kind::ImageUnavailable {
             let any_outage = || outages.recent(inputs.now, Duration::MAX);
