@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 /// Read limit in bytes. Only the response head is needed.
 const HEAD_MAX: u64 = 64 << 10;
 /// Limit on a check's output, in characters. The output is stored in the cluster state.
-const SAID_MAX: usize = 300;
+pub const SAID_MAX: usize = 300;
 
 /// Why a check could not connect.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +28,17 @@ pub enum ConnectError {
     Failed { port: u16, error: std::io::Error },
     #[error("port {port} did not answer within {timeout_ms} ms")]
     Timeout { port: u16, timeout_ms: u128 },
+}
+
+/// Why a command failed. Each message completes a sentence about the command.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    #[error("could not start: {0}")]
+    NotStarted(String),
+    #[error("exited with status {status}{}", after_colon(.output))]
+    Exited { status: i32, output: String },
+    #[error("did not end within {timeout_ms} ms")]
+    Timeout { timeout_ms: u128 },
 }
 
 impl From<ConnectError> for Answer {
@@ -173,30 +184,36 @@ fn request(
 
 /// Runs the command in the container and passes if it exits 0. A failure includes its output.
 pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -> Answer {
-    let mut session = match container.exec_probe(spec).await {
-        Ok(session) => session,
-        Err(error) => return Answer::Failed(error.to_string().into()),
-    };
+    match output(container, spec, timeout).await {
+        Ok(_) => Answer::Well,
+        Err(CommandError::NotStarted(cause)) => Answer::Failed(cause.into()),
+        Err(error @ CommandError::Exited { .. }) => Answer::Failed(format!("the check {error}").into()),
+        Err(error @ CommandError::Timeout { .. }) => Answer::Timeout(format!("the check {error}").into()),
+    }
+}
+
+/// Runs the command in the container, and returns the end of its standard output if it exits 0.
+pub async fn output(
+    container: &Container,
+    spec: ExecSpec,
+    timeout: Duration,
+) -> Result<String, CommandError> {
+    let session = container.exec_probe(spec).await;
+    let mut session = session.map_err(|error| CommandError::NotStarted(error.to_string()))?;
     drop(session.take_stdin());
 
     let (stdout, stderr) = (session.take_stdout(), session.take_stderr());
-    let output = async {
-        let (stdout, stderr) = tokio::join!(drain(stdout), drain(stderr));
-        last_lines(&String::from_utf8_lossy(&[stdout, stderr].join(&b'\n')))
-    };
-    let call = async { tokio::join!(session.wait(), output) };
+    let call = async { tokio::join!(session.wait(), drain(stdout), drain(stderr)) };
 
     // Dropping the session kills the command.
-    Answer::Failed(match tokio::time::timeout(timeout, call).await {
-        Ok((0, _)) => return Answer::Well,
-        Ok((status, output)) if output.is_empty() => format!("the check exited with status {status}").into(),
-        Ok((status, output)) => format!("the check exited with status {status}: {output}").into(),
-        Err(_) => {
-            return Answer::Timeout(
-                format!("the check did not end within {} ms", timeout.as_millis()).into(),
-            );
+    match tokio::time::timeout(timeout, call).await {
+        Ok((0, stdout, _)) => Ok(String::from_utf8_lossy(&stdout).into_owned()),
+        Ok((status, stdout, stderr)) => {
+            let output = last_lines(&String::from_utf8_lossy(&[stdout, stderr].join(&b'\n')));
+            Err(CommandError::Exited { status, output })
         }
-    })
+        Err(_) => Err(CommandError::Timeout { timeout_ms: timeout.as_millis() }),
+    }
 }
 
 /// Reads to the end, so that the command neither blocks nor gets SIGPIPE, and keeps the last bytes.
@@ -222,6 +239,10 @@ fn last_lines(output: &str) -> String {
         text = format!("{line}\n{text}");
     }
     text
+}
+
+fn after_colon(text: &str) -> String {
+    if text.is_empty() { String::new() } else { format!(": {text}") }
 }
 
 /// Of curl, which most checks use.

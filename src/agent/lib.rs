@@ -23,6 +23,7 @@ pub mod redact;
 pub mod reporter;
 mod requests;
 mod run;
+pub mod scaling;
 pub mod step;
 mod stop;
 pub mod task;

@@ -150,7 +150,7 @@ pub fn app(instances: Vec<Instance>) -> AppStatus {
             wanted: instances.len() as u32,
             ready,
             count_from: "scale".into(),
-            completed: 0,
+            ..ProcessStatus::default()
         }],
         instances,
         urls: vec!["http://shop.localhost:8080/".into()],

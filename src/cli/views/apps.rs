@@ -80,6 +80,8 @@ pub struct Process {
     pub wanted: u32,
     pub ready: u32,
     pub count_from: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub command_reading: String,
 }
 
 #[derive(Serialize)]
@@ -220,6 +222,7 @@ impl Process {
             wanted: process.wanted,
             ready: process.ready,
             count_from: process.count_from.clone(),
+            command_reading: process.command_reading.clone(),
         }
     }
 }

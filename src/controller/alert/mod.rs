@@ -99,6 +99,7 @@ impl Leader {
             self.observed = rules::evaluate(&Inputs {
                 state: &state,
                 time_since_oom_kill: &|instance| usage.time_since_oom_kill(instance),
+                command_reading: &|process| usage.command_reading(&state, process),
                 records: &self.records,
                 certificates: &self.certificates,
                 requests: &|app| usage.recent_requests(app),

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::usage::{History, INTERVAL};
-use nodectl_model::app::autoscale::AutoscaleSpec;
+use nodectl_model::app::autoscale::{AutoscaleSpec, CommandReading, ScalingCommand};
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::ids::{InstanceId, NodeId, ProcessName};
@@ -30,6 +30,8 @@ struct Simulation {
     /// The offered requests per second, and the CPU that the process uses in total.
     rate: u64,
     cpu_milli: u64,
+    /// The result of the autoscaling command on each node.
+    readings: BTreeMap<NodeId, CommandReading>,
     start_seconds: u64,
     /// Each instance uses a core for this long after it is ready.
     busy_seconds: u64,
@@ -73,6 +75,7 @@ impl Simulation {
             second: 0,
             rate: 0,
             cpu_milli: 10,
+            readings: BTreeMap::new(),
             start_seconds: 1,
             busy_seconds: 0,
             silent: None,
@@ -90,6 +93,21 @@ impl Simulation {
         let process =
             ProcessSpec { port: Some(80), autoscale: Some(self.policy.clone()), ..Default::default() };
         self.deploy_process(process);
+    }
+
+    /// Deploys a command with a target of 25.
+    fn deploy_command(&mut self, program: &str) {
+        self.policy.command = Some(ScalingCommand {
+            words: vec![program.into()],
+            target_milli: 25_000,
+            interval: ScalingCommand::DEFAULT_INTERVAL,
+            timeout: ScalingCommand::DEFAULT_TIMEOUT,
+        });
+        self.deploy();
+    }
+
+    fn print_everywhere(&mut self, reading: CommandReading) {
+        self.readings = NODES.map(|node| (node, reading.clone())).into();
     }
 
     fn deploy_process(&mut self, process: ProcessSpec) {
@@ -165,7 +183,11 @@ impl Simulation {
             });
 
             let (clock_ms, instances) = (self.second * 1000, instances.collect());
-            let report = v1::UsageReport { clock_ms, has_proxy: true, instances, ..Default::default() };
+            let mut report = v1::UsageReport { clock_ms, has_proxy: true, instances, ..Default::default() };
+            if let Some(reading) = self.readings.get(&node) {
+                let instances = self.world.state.instances_on(node);
+                report.command_readings = instances.map(|it| (it.id.0, reading.clone().into())).collect();
+            }
             self.history.record(&self.world.state, node, report);
         }
         self.history.tick(&self.world.state, Duration::from_secs(self.second), self.world.now);
@@ -242,6 +264,49 @@ fn load_spike_scales_up_in_ten_seconds_and_down_after_the_window() {
 
     simulation.run(15);
     assert_eq!(simulation.ready().len(), 1);
+}
+
+#[test]
+fn count_follows_a_command_and_stays_while_it_fails() {
+    let failure = CommandReading::Failed("it exited with status 1".into());
+    let mut simulation = Simulation::new(1);
+    simulation.deploy_command("count");
+    simulation.run(10);
+
+    simulation.print_everywhere(CommandReading::Number(110_000));
+    simulation.run(60);
+    assert_eq!(simulation.changes, [(1, 5)], "the nodes' numbers are not added up");
+    let reason = &simulation.process().app.autoscaled[&web().process].reason;
+    assert_eq!(reason, "its command prints 110, for a target of 25 each");
+
+    simulation.print_everywhere(failure.clone());
+    simulation.run(200);
+    simulation.readings.clear();
+    simulation.run(200);
+    assert_eq!(simulation.changes, [(1, 5)]);
+
+    simulation.print_everywhere(CommandReading::Number(0));
+    simulation.readings.insert(NODES[0], failure);
+    simulation.run(WINDOW_SECONDS as u64 + 5);
+    assert_eq!(simulation.changes, [(1, 5), (5, 1)], "one node's number is enough");
+}
+
+#[test]
+fn number_of_another_releases_command_is_ignored() {
+    let mut simulation = Simulation::new(1);
+    simulation.deploy_command("jobs");
+    simulation.run(10);
+    let old = simulation.ready()[0].0;
+    simulation.deploy_command("bytes");
+    simulation.reconcile();
+    let new = simulation.world.state.instances().find(|it| it.id != old).unwrap().clone();
+    simulation.world.make_ready(new.id);
+
+    let command_readings = [(new.id.0, CommandReading::Number(900_000).into())].into();
+    let report = v1::UsageReport { command_readings, ..Default::default() };
+    simulation.history.record(&simulation.world.state, new.node, report);
+
+    assert_eq!(simulation.history.load(&simulation.world.state, &web()).command_milli, None);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use super::series::Traffic;
 use super::{CURRENT_TICKS, Counts, History, INTERVAL, Samples};
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
+use nodectl_model::app::autoscale::CommandReading;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{NodeId, ProcessKey, ProcessName, ReleaseNumber};
 use nodectl_model::instance::{Instance, Phase};
@@ -53,7 +54,7 @@ impl History {
                 app: app.key.app.to_string(),
                 other_tenant: String::new(),
                 figures: Some(of_app.metrics(None, None)),
-                processes: of_app.processes(state, app, query),
+                processes: of_app.processes(&samples, state, app, query),
                 releases: if query.with_releases { of_app.releases() } else { Vec::new() },
             });
         }
@@ -111,7 +112,13 @@ impl<'a> AppSamples<'a> {
         totals.with(counts.metrics(self.length))
     }
 
-    fn processes(&self, state: &ClusterState, app: &App, query: &Query<'_>) -> Vec<v1::ProcessUsage> {
+    fn processes(
+        &self,
+        samples: &Samples,
+        state: &ClusterState,
+        app: &App,
+        query: &Query<'_>,
+    ) -> Vec<v1::ProcessUsage> {
         let specs = state.current_releases(app).flat_map(|release| &release.spec.processes);
         let names: BTreeSet<&ProcessName> =
             specs.filter(|(_, spec)| !spec.once).map(|(name, _)| name).collect();
@@ -121,7 +128,15 @@ impl<'a> AppSamples<'a> {
                 state.autoscaled_process(&ProcessKey { app: app.key.clone(), process: name.clone() });
             let ready =
                 self.instances.iter().filter(|(i, _)| i.process == *name && state.counts_as_ready(i)).count();
+            let (command_number, command_failure) =
+                match autoscaled.and_then(|process| samples.command_reading(state, &process)) {
+                    Some(CommandReading::Number(milli)) => (Some(*milli as f64 / 1000.0), String::new()),
+                    Some(CommandReading::Failed(cause)) => (None, cause.clone()),
+                    None => (None, String::new()),
+                };
             v1::ProcessUsage {
+                command_number,
+                command_failure,
                 process: name.to_string(),
                 figures: Some(self.metrics(Some(name), None)),
                 ready: ready as u32,

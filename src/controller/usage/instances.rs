@@ -2,6 +2,7 @@
 //! clock, so a late or lost report does not distort a rate.
 
 use nodectl_model::ClusterState;
+use nodectl_model::app::autoscale::CommandReading;
 use nodectl_model::ids::{InstanceId, NodeId, ProcessKey};
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, VecDeque};
@@ -33,6 +34,7 @@ struct Report {
     attempts: BTreeMap<ProcessKey, u64>,
     /// When a report last counted a new OOM kill in each instance, by this server's clock.
     oom_killed_at: BTreeMap<u64, Duration>,
+    command_readings: BTreeMap<u64, CommandReading>,
 }
 
 /// The part of an instance's life that counts.
@@ -102,7 +104,12 @@ impl NodeSamples {
             has_proxy: report.has_proxy,
             instances,
             attempts,
+            command_readings: report.command_readings.into_iter().map(|(id, it)| (id, it.into())).collect(),
         });
+    }
+
+    pub fn command_reading(&self, id: InstanceId, now: Duration) -> Option<&CommandReading> {
+        self.newest(now)?.command_readings.get(&id.0)
     }
 
     pub fn has_proxy(&self, now: Duration) -> bool {

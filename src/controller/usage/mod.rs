@@ -29,7 +29,7 @@ pub use current::Query;
 use current::Totals;
 use instances::{InstanceUsage, NodeSamples, Selection};
 use nodectl_model::ClusterState;
-use nodectl_model::app::autoscale::Load;
+use nodectl_model::app::autoscale::{AutoscaledProcess, CommandReading, Load};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber};
 use nodectl_model::instance::Instance;
@@ -206,9 +206,21 @@ impl History {
 
         if let Some(process) = state.autoscaled_process(key) {
             warm_up::attribute(&mut load, &process, &staged);
+            if let Some(CommandReading::Number(milli)) = samples.command_reading(state, &process) {
+                load.command_milli = Some(*milli);
+            }
         }
 
         load
+    }
+
+    /// The result of a process's autoscaling command. `None` if it has none, or no ready instance has reported one.
+    pub fn command_reading(
+        &self,
+        state: &ClusterState,
+        process: &AutoscaledProcess<'_>,
+    ) -> Option<CommandReading> {
+        self.lock().command_reading(state, process).cloned()
     }
 
     /// The nodes that are up but not known to have a working proxy, and so might not wake an app.
@@ -228,6 +240,30 @@ impl Samples {
     fn usage(&self, instance: &Instance, window: Duration, selection: Selection) -> InstanceUsage {
         let node = self.nodes.get(&instance.node);
         node.map(|node| node.usage(instance.id, window, selection, self.clock)).unwrap_or_default()
+    }
+
+    /// The highest number that any node reports, or else a failure.
+    fn command_reading(
+        &self,
+        state: &ClusterState,
+        process: &AutoscaledProcess<'_>,
+    ) -> Option<&CommandReading> {
+        let command = process.policy.command.as_ref()?;
+        // Another release's command may print another quantity.
+        let runs_command = |instance: &Instance| {
+            let release = state.release(&instance.app, instance.release);
+            let spec = release.and_then(|release| release.spec.processes.get(process.name));
+            let own = spec.and_then(|spec| spec.autoscale.as_ref()?.command.as_ref());
+            own.is_some_and(|own| own.words == command.words)
+        };
+
+        let instances = state.instances_of(&process.app.key);
+        let ready = instances.filter(|it| it.process == *process.name && it.is_ready() && runs_command(it));
+        let readings = ready.filter_map(|it| self.nodes.get(&it.node)?.command_reading(it.id, self.clock));
+        readings.max_by_key(|reading| match reading {
+            CommandReading::Number(milli) => Some(*milli),
+            CommandReading::Failed(_) => None,
+        })
     }
 
     fn has_any_proxy(&self) -> bool {

@@ -21,6 +21,8 @@ pub const CERTIFICATE_MISSING: &str = "certificate-missing";
 pub const AUTHENTICATOR_MISSING: &str = "authenticator-missing";
 /// Disabled together with [`ERROR_RATIO`] too.
 pub const WORKER_ERRORS: &str = "worker-errors";
+/// Disabled together with [`TOO_FEW_REPLICAS`].
+pub const AUTOSCALE_FAILING: &str = "autoscale-failing";
 
 /// The rules that a manifest can disable.
 pub const APP_RULES: [&str; 16] = [
@@ -52,7 +54,7 @@ pub struct AlertSpec {
     pub runbook: String,
     /// The threshold of `error-ratio` in hundredths of a percent; `None` is the default.
     pub error_basis_points: Option<u32>,
-    /// How long `too-few-replicas` and `error-ratio` must hold; `None` is the default.
+    /// How long `too-few-replicas`, `error-ratio` and `autoscale-failing` must hold; `None` is the default.
     pub after: Option<Duration>,
     pub disabled: BTreeSet<String>,
 }

@@ -114,6 +114,7 @@ fn process_feature(process: &ProcessSpec) -> Option<&'static str> {
         (!container.files.is_empty() || !process.secret_files.is_empty(), "mounted files"),
         (checks.any(|health| matches!(health.check, Check::Command { .. })), "health commands"),
         (process.stop.pre_stop.is_some(), "pre_stop commands"),
+        (process.autoscale.as_ref().is_some_and(|policy| policy.command.is_some()), "autoscaling commands"),
         (process.uptests.is_some(), "uptests"),
         (!container.public_udp.is_empty(), "UDP ports"),
         // A host process gets a port of its own.

@@ -8,7 +8,7 @@ use nodectl_base::clock;
 use nodectl_controller::alert::records::{Alert, RECEIVERS, Records, SILENCE, SILENCES, Silence};
 use nodectl_controller::alert::rule_names;
 use nodectl_model::ClusterState;
-use nodectl_model::app::alert::{APP_RULES, AUTHENTICATOR_MISSING, WORKER_ERRORS};
+use nodectl_model::app::alert::{APP_RULES, AUTHENTICATOR_MISSING, AUTOSCALE_FAILING, WORKER_ERRORS};
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::cluster::services::LOG_SINKS;
 use nodectl_model::cluster::settings::SettingChange;
@@ -209,6 +209,7 @@ fn resolve(
 
     let is_app_rule = APP_RULES.contains(&rule)
         || rule == AUTHENTICATOR_MISSING
+        || rule == AUTOSCALE_FAILING
         || rule == WORKER_ERRORS
         || rule.starts_with("database-")
         || matches!(

@@ -68,7 +68,11 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
         ));
     }
 
-    let missing = (!demand.is_complete).then_some("an instance is not ready or its metrics are missing");
+    let missing = if load.ready > 0 && policy.command.is_some() && load.command_milli.is_none() {
+        Some("its command has printed no number")
+    } else {
+        (!demand.is_complete).then_some("an instance is not ready or its metrics are missing")
+    };
     if let Some(obstacle) = process.obstacle_to(1).or(missing) {
         lines.push(format!("does not scale down while {obstacle}"));
         return lines;

@@ -251,7 +251,11 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &[v1::Node]) -> anyhow::Re
             "schedule" => " (by schedule)",
             _ => "",
         };
-        line("process", format!("{} {}/{} ready{from}", process.process, process.ready, process.wanted))?;
+        let mut text = format!("{} {}/{} ready{from}", process.process, process.ready, process.wanted);
+        if !process.command_reading.is_empty() {
+            text += &format!(": {}", process.command_reading);
+        }
+        line("process", text)?;
     }
 
     if let Some(source) = status.source.as_ref().filter(|source| !source.url.is_empty()) {

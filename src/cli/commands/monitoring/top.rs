@@ -105,7 +105,7 @@ fn show(out: &Out, reply: &v1::CurrentUsageReply, order: Order, rows_max: usize)
     for (app, process) in processes.iter().take(rows_max) {
         let ready =
             if process.asleep { "asleep".into() } else { format!("{}/{}", process.ready, process.wanted) };
-        let limits = process.autoscale.map(|policy| format!("{}-{}", policy.min, policy.max));
+        let limits = process.autoscale.as_ref().map(|policy| format!("{}-{}", policy.min, policy.max));
         let tenant =
             if app.other_tenant.is_empty() { String::new() } else { format!("{}/", app.other_tenant) };
         let name = Cell::toned(format!("{tenant}{}/{}", app.app, process.process), Tone::Bold);
@@ -209,7 +209,7 @@ fn view(reply: &v1::CurrentUsageReply) -> Value {
             "ready": process.ready,
             "wanted": process.wanted,
             "asleep": process.asleep,
-            "autoscale": process.autoscale.map(|policy| json!({ "min": policy.min, "max": policy.max })),
+            "autoscale": process.autoscale.as_ref().map(|policy| json!({ "min": policy.min, "max": policy.max })),
             "usage": usage_view(process.figures),
         })
     };

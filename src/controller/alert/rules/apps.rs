@@ -5,8 +5,10 @@ use super::{Inputs, Observation};
 use crate::alert::records::Alert;
 use crate::usage::recent::{REQUESTS_MIN, WINDOW};
 use nodectl_model::app::alert::{
-    AUTHENTICATOR_MISSING, AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, OOM, TOO_FEW_REPLICAS, percent,
+    AUTHENTICATOR_MISSING, AUTOSCALE_FAILING, AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, OOM,
+    TOO_FEW_REPLICAS, percent,
 };
+use nodectl_model::app::autoscale::{AutoscaledProcess, CommandReading};
 use nodectl_model::app::{App, DeploymentStatus, Release, Strategy};
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
@@ -55,6 +57,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
         }
         found.extend(rules.error_ratio(cause));
         found.extend(rules.missing_authenticator());
+        found.extend(state.autoscaled_processes(app).filter_map(|process| rules.failing_command(&process)));
     }
 }
 
@@ -173,6 +176,27 @@ impl AppRules<'_> {
             looping.map(|instance| alert(CRASH_LOOP, "keeps crashing", instance).critical(true)),
             killed.map(|instance| alert(OOM, "ran out of memory", instance)).or_else(lost_process),
         ]
+    }
+
+    fn failing_command(&self, process: &AutoscaledProcess<'_>) -> Option<Observation> {
+        let is_followed = process.policy.command.is_some() && process.is_enabled();
+        if !is_followed || self.spec.disabled.contains(TOO_FEW_REPLICAS) {
+            return None;
+        }
+
+        let subject = format!("{}/{}", self.app.key, process.name);
+        let cause = match (self.inputs.command_reading)(process) {
+            Some(CommandReading::Failed(cause)) => cause,
+            Some(CommandReading::Number(_)) => return None,
+            // Only a number ends the alert: a new instance has no result until its first run ends.
+            None => {
+                let id = Alert::id_of(AUTOSCALE_FAILING, Some(&self.app.key), &subject);
+                return self.inputs.records.firing(&id).cloned().map(Observation::from);
+            }
+        };
+        let summary = format!("the autoscaling command of {subject} fails");
+        let alert = Alert::new(AUTOSCALE_FAILING, Some(&self.app.key), &subject, &summary);
+        Some(Observation { alert: alert.with_details(&cause), delay: self.spec.delay() })
     }
 
     fn missing_authenticator(&self) -> Option<Observation> {

@@ -19,9 +19,11 @@ use crate::usage::RecentRequests;
 use cluster::Outages;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{
-    APP_RULES, AUTHENTICATOR_MISSING, AlertSpec, BACKUP_FAILED, BACKUP_LATE, CERTIFICATE_MISSING, CRASH_LOOP,
-    DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM, TOO_FEW_REPLICAS, UPTEST_FAILED, WORKER_ERRORS,
+    APP_RULES, AUTHENTICATOR_MISSING, AUTOSCALE_FAILING, AlertSpec, BACKUP_FAILED, BACKUP_LATE,
+    CERTIFICATE_MISSING, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM, TOO_FEW_REPLICAS,
+    UPTEST_FAILED, WORKER_ERRORS,
 };
+use nodectl_model::app::autoscale::{AutoscaledProcess, CommandReading};
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::Instance;
@@ -44,6 +46,7 @@ pub(super) struct Inputs<'a> {
     pub state: &'a ClusterState,
     /// On cgroup v1, the kernel kills one process, such as a worker, and the instance goes on.
     pub time_since_oom_kill: &'a dyn Fn(&Instance) -> Option<Duration>,
+    pub command_reading: &'a dyn Fn(&AutoscaledProcess<'_>) -> Option<CommandReading>,
     /// Some rules take more to fire than to keep firing.
     pub records: &'a Records,
     pub certificates: &'a Certificates,
@@ -111,6 +114,7 @@ fn spec_of<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AlertSpec> {
 pub fn rule_names() -> impl Iterator<Item = &'static str> {
     let others = [
         AUTHENTICATOR_MISSING,
+        AUTOSCALE_FAILING,
         DATABASE_DOWN,
         DATABASE_DEGRADED,
         DATABASE_CONNECTIONS,
@@ -154,6 +158,9 @@ pub fn fix(alert: &Alert) -> String {
         }
         AUTHENTICATOR_MISSING => {
             "correct the route's forward_auth, or deploy or start the authenticator".into()
+        }
+        AUTOSCALE_FAILING => {
+            format!("run the command with `nodectl exec {subject}`, and correct it or what it reads")
         }
         OOM => "raise the process's memory in the manifest, or reduce its use".into(),
         DEPLOY_FAILED => "correct the cause and deploy again".into(),

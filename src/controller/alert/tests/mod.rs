@@ -134,6 +134,7 @@ impl Cluster {
         evaluate(&Inputs {
             state,
             time_since_oom_kill: &|_| None,
+            command_reading: &|process| self.usage.command_reading(state, process),
             records,
             certificates: &certificates,
             requests: &|app| match requests {

@@ -2,7 +2,7 @@
 
 use super::{Cluster, HOUR, MINUTE, NOTHING};
 use crate::usage::RequestTotals;
-use nodectl_model::app::autoscale::Autoscaled;
+use nodectl_model::app::autoscale::{Autoscaled, CommandReading};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::records::{ACME_ORDER, CERTIFICATE};
 use nodectl_model::cluster::settings::SettingChange;
@@ -11,6 +11,7 @@ use nodectl_model::ingress::certificates::{Certificate, manual_key};
 use nodectl_model::instance::{Exit, Phase};
 use nodectl_model::reason::{Message, Topic};
 use nodectl_model::resources::Resources;
+use nodectl_proto::v1;
 use nodectl_scheduler::testing::key;
 use std::time::{Duration, Instant};
 
@@ -107,6 +108,29 @@ fn too_few_replicas_ignores_app_autoscaled_to_zero() {
     cluster.settle();
     assert_eq!(cluster.world.state.instances().count(), 0);
     assert_eq!(cluster.run(5 * MINUTE), NOTHING);
+}
+
+#[test]
+fn autoscaling_command_alerts_once_it_has_failed_for_a_minute() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "autoscale = { max = 3, command = 'count', target = 5 }");
+    let instance = cluster.world.state.instance(first_instance(&cluster, "shop")).unwrap().clone();
+    let report = |cluster: &Cluster, reading: CommandReading| {
+        let command_readings = [(instance.id.0, reading.into())].into();
+        let report = v1::UsageReport { command_readings, ..Default::default() };
+        cluster.usage.record(&cluster.world.state, instance.node, report);
+    };
+
+    report(&cluster, CommandReading::Failed("it exited with status 1".into()));
+    assert_eq!(cluster.run(55), NOTHING);
+    assert_eq!(cluster.run(MINUTE), ["ops firing autoscale-failing shop/web"]);
+    assert!(cluster.observe()[0].alert.details.contains("it exited with status 1"));
+
+    cluster.usage.record(&cluster.world.state, instance.node, v1::UsageReport::default());
+    assert_eq!(cluster.run(MINUTE), NOTHING, "the lack of a result resolves nothing");
+
+    report(&cluster, CommandReading::Number(0));
+    assert_eq!(cluster.run(MINUTE), ["ops resolved autoscale-failing shop/web"]);
 }
 
 #[test]

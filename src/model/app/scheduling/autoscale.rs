@@ -25,6 +25,7 @@ pub struct AutoscaleSpec {
     pub concurrency: Option<u32>,
     /// Thousandths of a request per second.
     pub rate_milli: Option<u64>,
+    pub command: Option<ScalingCommand>,
     /// How long every metric must need fewer instances.
     pub down_after: Duration,
     /// With `min` 0: how long without requests before the last instance stops.
@@ -45,12 +46,33 @@ impl Default for AutoscaleSpec {
             memory_percent: None,
             concurrency: None,
             rate_milli: None,
+            command: None,
             down_after: Duration::from_secs(300),
             idle_after: Duration::from_secs(300),
             warm_up: None,
             wake_timeout: None,
         }
     }
+}
+
+/// A command that prints the load of the whole process as a number, such as the length of its queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScalingCommand {
+    pub words: Vec<String>,
+    /// The part of that number for one instance, in thousandths.
+    pub target_milli: u64,
+    /// The pause between two runs.
+    pub interval: Duration,
+    pub timeout: Duration,
+}
+
+/// The last run of a [`ScalingCommand`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CommandReading {
+    /// In thousandths.
+    Number(u64),
+    /// The cause, for users.
+    Failed(String),
 }
 
 /// The count that the autoscaler last chose for a process. [`App::count`] applies the limits.
@@ -87,6 +109,8 @@ pub struct Load {
     pub warming: u32,
     pub in_flight_milli: u64,
     pub rate_milli: u64,
+    /// The number that the policy's command printed. It is not a sum, since each run sees the whole load.
+    pub command_milli: Option<u64>,
     /// An instance has an open request or connection, or had one a moment ago.
     pub is_active: bool,
 }
@@ -115,13 +139,13 @@ pub struct AutoscaledProcess<'a> {
 
 /// One metric of a process: the total over its instances, and the target of each.
 struct Metric {
-    name: &'static str,
     total: u64,
     /// The part of `total` that may keep instances, but not add any.
     start_up: u64,
     target: u64,
     measured: u32,
-    format: fn(u64) -> String,
+    /// Words the total and the target.
+    describe: fn(u64, u64) -> String,
 }
 
 impl App {
@@ -140,10 +164,28 @@ impl AutoscaleSpec {
             self.cpu_percent.map(|percent| ("cpu", format!("{percent}%"))),
             self.memory_percent.map(|percent| ("memory", format!("{percent}%"))),
             self.concurrency.map(|requests| ("concurrency", requests.to_string())),
-            self.rate_milli.map(|milli| ("rate", format!("{}/s", thousandths(milli)))),
+            self.rate_milli.map(|milli| ("rate", rate(milli))),
+            self.command.as_ref().map(|command| ("target", thousandths(command.target_milli))),
         ];
         targets.into_iter().flatten()
     }
+}
+
+impl ScalingCommand {
+    pub const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
+    /// Longer than a health check's, because the command may have to load a framework.
+    pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+    /// `its command prints 70, for a target of 25 each`.
+    pub fn describe(&self, number_milli: u64) -> String {
+        describe_printed(number_milli, self.target_milli)
+    }
+}
+
+/// Reads a number that is not negative, such as `25` or `0.5`, in thousandths.
+pub fn parse_thousandths(text: &str) -> Option<u64> {
+    let number: f64 = text.trim().parse().ok()?;
+    (number.is_finite() && number >= 0.0).then(|| (number * 1000.0).round() as u64)
 }
 
 /// `1 to 10 instances, cpu 70%`.
@@ -224,7 +266,7 @@ impl AutoscaledProcess<'_> {
         let count = u64::from(self.count());
         let mut demand = Demand { is_complete: load.ready > 0, ..Demand::default() };
         let mut highest = None;
-        for Metric { name, total, start_up, target, measured, format } in self.metrics(load) {
+        for Metric { total, start_up, target, measured, describe } in self.metrics(load) {
             let target = target.max(1);
             let capacity = target.saturating_mul(count);
             // Start-up may hide real load, so it counts up to the capacity that exists.
@@ -237,8 +279,7 @@ impl AutoscaledProcess<'_> {
             if measured > 0 && utilization > highest {
                 highest = utilization;
                 demand.instances = u32::try_from(total.div_ceil(target)).unwrap_or(u32::MAX);
-                demand.reason =
-                    format!("{name} is {} in total, for a target of {} each", format(total), format(target));
+                demand.reason = describe(total, target);
             }
         }
 
@@ -253,36 +294,41 @@ impl AutoscaledProcess<'_> {
         let for_count = |bytes: u64| bytes / measured.max(1) * measured.min(self.count().into());
         let metrics = [
             self.cpu_target_milli().map(|target| Metric {
-                name: "CPU",
                 total: load.cpu_milli,
                 start_up: load.start_up_cpu_milli,
                 target,
                 measured: load.with_resources,
-                format: |milli| Cpu(milli).to_string(),
+                describe: |total, target| describe_sum("CPU", Cpu(total), Cpu(target)),
             }),
             policy.memory_percent.map(|percent| Metric {
-                name: "memory",
                 total: for_count(load.memory_bytes),
                 start_up: for_count(load.start_up_memory_bytes),
                 target: share(spec.memory_bytes, percent),
                 measured: load.with_resources,
-                format: |bytes| Bytes(bytes).to_string(),
+                describe: |total, target| describe_sum("memory", Bytes(total), Bytes(target)),
             }),
             policy.concurrency.map(|requests| Metric {
-                name: "concurrency",
                 total: load.in_flight_milli,
                 start_up: 0,
                 target: u64::from(requests) * 1000,
                 measured: load.with_requests,
-                format: thousandths,
+                describe: |total, target| {
+                    describe_sum("concurrency", thousandths(total), thousandths(target))
+                },
             }),
             policy.rate_milli.map(|target| Metric {
-                name: "the request rate",
                 total: load.rate_milli,
                 start_up: 0,
                 target,
                 measured: load.with_requests,
-                format: |milli| format!("{}/s", thousandths(milli)),
+                describe: |total, target| describe_sum("the request rate", rate(total), rate(target)),
+            }),
+            policy.command.as_ref().map(|command| Metric {
+                total: load.command_milli.unwrap_or(0),
+                start_up: 0,
+                target: command.target_milli,
+                measured: if load.command_milli.is_some() { load.ready } else { 0 },
+                describe: describe_printed,
             }),
         ];
 
@@ -294,8 +340,25 @@ fn share(whole: u64, percent: u32) -> u64 {
     whole.saturating_mul(percent.into()) / 100
 }
 
+fn describe_sum(name: &str, total: impl fmt::Display, target: impl fmt::Display) -> String {
+    format!("{name} is {total} in total, for a target of {target} each")
+}
+
+fn describe_printed(number_milli: u64, target_milli: u64) -> String {
+    format!(
+        "its command prints {}, for a target of {} each",
+        thousandths(number_milli),
+        thousandths(target_milli)
+    )
+}
+
+/// 2500 as `2.5/s`.
+pub(crate) fn rate(milli: u64) -> String {
+    format!("{}/s", thousandths(milli))
+}
+
 /// 2500 as `2.5`.
-fn thousandths(milli: u64) -> String {
+pub fn thousandths(milli: u64) -> String {
     let text = format!("{}.{:03}", milli / 1000, milli % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }

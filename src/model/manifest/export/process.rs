@@ -1,7 +1,7 @@
 //! Writes `[process.NAME]`.
 
 use super::document::{Table, Value};
-use crate::app::autoscale::AutoscaleSpec;
+use crate::app::autoscale::{AutoscaleSpec, ScalingCommand, rate, thousandths};
 use crate::app::files::{FileMount, FileSource};
 use crate::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_WEIGHT, Extent, Packing, Placement, Pools, Preference, Test,
@@ -153,10 +153,6 @@ fn check(health: &Health, usual: &Health) -> Table {
 
 fn autoscale(policy: &AutoscaleSpec) -> Table {
     let percent = |percent: u32| format!("{percent}%");
-    let rate = |milli: u64| {
-        let number = format!("{}.{:03}", milli / 1000, milli % 1000);
-        format!("{}/s", number.trim_end_matches('0').trim_end_matches('.'))
-    };
 
     let usual = AutoscaleSpec::default();
     let mut table = Table::default().with("min", policy.min).with("max", policy.max);
@@ -164,6 +160,15 @@ fn autoscale(policy: &AutoscaleSpec) -> Table {
     table.put_some("memory", policy.memory_percent.map(percent));
     table.put_some("concurrency", policy.concurrency);
     table.put_some("rate", policy.rate_milli.map(rate));
+    if let Some(command) = &policy.command {
+        table.put("command", Value::texts(&command.words));
+        match u32::try_from(command.target_milli / 1000) {
+            Ok(whole) if command.target_milli.is_multiple_of(1000) => table.put("target", whole),
+            _ => table.put("target", thousandths(command.target_milli)),
+        }
+        table.put_unless("interval", command.interval, ScalingCommand::DEFAULT_INTERVAL);
+        table.put_unless("timeout", command.timeout, ScalingCommand::DEFAULT_TIMEOUT);
+    }
     table.put_unless("down_after", policy.down_after, usual.down_after);
     table.put_unless("idle_after", policy.idle_after, usual.idle_after);
     table.put_some("warm_up", policy.warm_up);

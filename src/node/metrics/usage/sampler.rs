@@ -1,8 +1,8 @@
-//! Builds this node's usage report from its cgroups and its proxy's counters.
+//! Builds this node's usage report from its cgroups, its proxy's counters and its autoscaling commands.
 
 use super::counters::Readings;
 use crate::metrics::machine;
-use nodectl_agent::containers;
+use nodectl_agent::{containers, scaling};
 use nodectl_model::ids::{InstanceId, ProcessKey};
 use nodectl_model::routes::account::Account;
 use nodectl_model::routes::policy::BlockedCall;
@@ -25,6 +25,7 @@ pub(super) struct Sampler {
     /// `None` before the first sample: an adopted proxy's earlier requests are not recent.
     previous: Option<(Accounts, UnroutedHosts)>,
     readings: Readings,
+    commands: scaling::Commands,
     /// The proxy's counts of blocked calls at the last sample.
     blocked: Option<BTreeMap<BlockedCall, u64>>,
 }
@@ -40,6 +41,7 @@ impl Sampler {
             data_dir,
             previous: None,
             readings: Readings::default(),
+            commands: scaling::Commands::default(),
             blocked: None,
         }
     }
@@ -85,7 +87,18 @@ impl Sampler {
 
         let has_proxy = stats.is_some();
         let blocked = stats.map(|stats| self.newly_blocked(stats.blocked)).unwrap_or_default();
-        Ok(v1::UsageReport { clock_ms, has_proxy, instances, traffic, machine, unrouted, blocked })
+        let command_readings = self.commands.poll(&self.containers).into_iter();
+        let command_readings = command_readings.map(|(id, reading)| (id.0, reading.into())).collect();
+        Ok(v1::UsageReport {
+            clock_ms,
+            has_proxy,
+            instances,
+            traffic,
+            machine,
+            unrouted,
+            blocked,
+            command_readings,
+        })
     }
 
     fn newly_blocked(&mut self, current: BTreeMap<BlockedCall, u64>) -> Vec<v1::BlockedCall> {

@@ -2,7 +2,9 @@
 
 use crate::convert::{Error, millis, ms, name, timestamp};
 use crate::v1;
-use nodectl_model::app::autoscale::{AutoscaleSpec, Autoscaled, ScalingDecision};
+use nodectl_model::app::autoscale::{
+    AutoscaleSpec, Autoscaled, CommandReading, ScalingCommand, ScalingDecision,
+};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, ProcessKey, ProcessName};
 use std::collections::BTreeMap;
@@ -17,6 +19,7 @@ impl From<&AutoscaleSpec> for v1::AutoscaleSpec {
             memory_percent: spec.memory_percent,
             concurrency: spec.concurrency,
             rate_milli: spec.rate_milli,
+            command: spec.command.as_ref().map(Into::into),
             down_after_ms: millis(spec.down_after),
             idle_after_ms: millis(spec.idle_after),
             warm_up_ms: spec.warm_up.map(millis),
@@ -35,11 +38,52 @@ impl TryFrom<v1::AutoscaleSpec> for AutoscaleSpec {
             memory_percent: spec.memory_percent,
             concurrency: spec.concurrency,
             rate_milli: spec.rate_milli,
+            command: spec.command.map(Into::into),
             down_after: Duration::from_millis(spec.down_after_ms),
             idle_after: Duration::from_millis(spec.idle_after_ms),
             warm_up: spec.warm_up_ms.map(Duration::from_millis),
             wake_timeout: spec.wake_timeout_ms.map(Duration::from_millis),
         })
+    }
+}
+
+impl From<&ScalingCommand> for v1::ScalingCommand {
+    fn from(command: &ScalingCommand) -> Self {
+        Self {
+            words: command.words.clone(),
+            target_milli: command.target_milli,
+            interval_ms: millis(command.interval),
+            timeout_ms: millis(command.timeout),
+        }
+    }
+}
+
+impl From<v1::ScalingCommand> for ScalingCommand {
+    fn from(command: v1::ScalingCommand) -> Self {
+        Self {
+            words: command.words,
+            target_milli: command.target_milli,
+            interval: Duration::from_millis(command.interval_ms),
+            timeout: Duration::from_millis(command.timeout_ms),
+        }
+    }
+}
+
+impl From<CommandReading> for v1::CommandReading {
+    fn from(reading: CommandReading) -> Self {
+        match reading {
+            CommandReading::Number(milli) => Self { number_milli: Some(milli), failure: String::new() },
+            CommandReading::Failed(failure) => Self { number_milli: None, failure },
+        }
+    }
+}
+
+impl From<v1::CommandReading> for CommandReading {
+    fn from(reading: v1::CommandReading) -> Self {
+        match reading.number_milli {
+            Some(milli) => Self::Number(milli),
+            None => Self::Failed(reading.failure),
+        }
     }
 }
 
@@ -117,6 +161,12 @@ mod tests {
             memory_percent: Some(4),
             concurrency: Some(5),
             rate_milli: Some(6),
+            command: Some(ScalingCommand {
+                words: vec!["count".into()],
+                target_milli: 10,
+                interval: Duration::from_secs(11),
+                timeout: Duration::from_secs(12),
+            }),
             down_after: Duration::from_secs(7),
             idle_after: Duration::from_secs(8),
             warm_up: Some(Duration::ZERO),

@@ -364,6 +364,7 @@ impl Service {
                     .chain(&mut process.container.entrypoint)
                     .chain(check)
                     .chain(process.stop.pre_stop.as_mut().map(|hook| &mut hook.command))
+                    .chain(process.autoscale.as_mut().and_then(|it| Some(&mut it.command.as_mut()?.words)))
                     .flatten();
                 words
                     .filter(|word| **word == placeholder(&old))

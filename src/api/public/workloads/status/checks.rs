@@ -6,7 +6,7 @@
 //!
 //! To add a check, write its function, and give it a row in [`CHECKS`].
 
-use super::{callers, dependencies, exposure, readiness};
+use super::{callers, dependencies, exposure, readiness, scaling};
 use crate::public::failover::single_member;
 use crate::public::ingress::report::IngressReport;
 use crate::public::operations;
@@ -19,7 +19,7 @@ use crate::public::workloads::rollout::rules::safety::env_files;
 use crate::public::workloads::target;
 use crate::{Api, View};
 use nodectl_model::ClusterState;
-use nodectl_model::app::alert::{DEPLOY_FAILED, JOB_FAILED};
+use nodectl_model::app::alert::{AUTOSCALE_FAILING, DEPLOY_FAILED, JOB_FAILED};
 use nodectl_model::app::{App, AppSpec};
 use nodectl_model::finding::{Finding, code};
 use nodectl_model::instance::Instance;
@@ -47,6 +47,7 @@ const CHECKS: &[Check] = &[
     of_one_app(DEPENDENCY_DOWN, |it| dependencies::check(it.state, it.app)),
     of_every_app("local-backups", |it| it.warn(it.state.same_machine_warning(&it.app.key))),
     of_every_app("single-member", |it| single_member::check(it.state, it.app)),
+    of_one_app(AUTOSCALE_FAILING, scaling::check),
     of_one_app("private-site-file", |it| it.warn(it.inspection.site_files.clone())),
     of_one_app("ignored-env-file", |it| it.warn(it.inspection.env_files.clone())),
     of_one_app("published-project", |it| it.warn(it.inspection.published_project.clone())),
@@ -97,6 +98,7 @@ pub(super) struct Inspection {
     layer_files: Vec<String>,
     open_routes: Vec<String>,
     env_files: Vec<String>,
+    pub scaling: scaling::Readings,
 }
 
 struct Check {
@@ -137,6 +139,7 @@ impl Inspection {
             let open = api.find_open_routes(state, &app.key, &routes).await;
             inspection.open_routes = open.iter().map(OpenRoute::describe).collect();
         }
+        inspection.scaling = scaling::Readings::of(&api.host.usage(), state, app);
         inspection.layer_files = api.layer_warnings(state, app).await;
         inspection
     }

@@ -7,6 +7,7 @@ mod evidence;
 pub(super) mod exposure;
 pub(super) mod findings;
 mod readiness;
+mod scaling;
 pub(crate) mod show;
 pub(super) mod watch;
 pub(crate) mod why;

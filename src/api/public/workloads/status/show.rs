@@ -46,7 +46,7 @@ pub(super) fn app_status(case: &Case<'_>, reader: Reader, findings: Vec<v1::AppF
         deployment: deployment.map(|deployment| v1::Deployment::from(&**deployment)),
         internal: release.filter(|_| !state.is_trial()).and_then(|release| internal(app, &release.spec)),
         urls: release.map(|release| ingress.urls(&app.key, &release.spec)).unwrap_or_default(),
-        processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
+        processes: release.map(|release| processes(case, release)).unwrap_or_default(),
         warnings: sentences(Level::Warning),
         project: state.membership_of(app).map(v1::ProjectSpec::from),
         has_hidden_project_apps: has_hidden_project_apps(state, app),
@@ -151,7 +151,8 @@ fn internal(app: &App, spec: &AppSpec) -> Option<v1::InternalStatus> {
     })
 }
 
-fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::ProcessStatus> {
+fn processes(case: &Case<'_>, release: &Release) -> Vec<v1::ProcessStatus> {
+    let Case { state, app, inspection, .. } = *case;
     let status = |(name, spec): (&ProcessName, &ProcessSpec)| {
         let ready =
             state.instances_of(&app.key).filter(|i| i.process == *name && state.counts_as_ready(i)).count();
@@ -168,6 +169,7 @@ fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::Proc
             wanted: if app.stopped { 0 } else { explain::wanted(state, app, name) },
             ready: u32::try_from(ready).unwrap_or(u32::MAX),
             count_from: count_from.into(),
+            command_reading: inspection.scaling.describe(name),
             completed: u32::try_from(completed.count()).unwrap_or(u32::MAX),
         }
     };

@@ -1,7 +1,7 @@
 //! Parses a process's `autoscale`.
 
 use crate::app::ProcessSpec;
-use crate::app::autoscale::AutoscaleSpec;
+use crate::app::autoscale::{AutoscaleSpec, ScalingCommand, parse_thousandths};
 use crate::ids::ProcessName;
 use crate::manifest::parser::process::{COUNT_MAX, HOUR, Process, duration};
 use crate::manifest::parser::reader::{Field, Keys, Section};
@@ -15,6 +15,10 @@ const KEYS: Keys = Keys {
         "memory",
         "concurrency",
         "rate",
+        "command",
+        "target",
+        "interval",
+        "timeout",
         "down_after",
         "idle_after",
         "warm_up",
@@ -31,6 +35,9 @@ const CPU_PERCENT_MAX: u32 = 10_000;
 /// With the autoscaler's tolerance, a higher target would not be exceeded below the memory limit.
 const MEMORY_PERCENT_MAX: u32 = 90;
 const REQUESTS_MAX: u64 = 1_000_000;
+const COMMAND_TARGET_MAX: u64 = 1_000_000_000;
+/// The last number counts until a run ends.
+const COMMAND_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Waiting requests hold places in a queue that all apps of a node share.
 const WAKE_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
@@ -64,10 +71,17 @@ pub(in crate::manifest::parser) fn complete(table: &Section<'_>, process: &mut P
     let limits: Vec<_> = windows.map(|window| process.spec.limits_in(window)).collect();
     let Some(policy) = &mut process.spec.autoscale else { return };
 
-    let has_target = ["cpu", "memory", "concurrency", "rate"].iter().any(|key| section.get(key).is_some());
+    let has_target =
+        ["cpu", "memory", "concurrency", "rate", "command"].iter().any(|key| section.get(key).is_some());
     if !has_target && limits.iter().any(|limits| limits.max > limits.min.max(1)) {
         policy.cpu_percent = Some(DEFAULT_CPU_PERCENT);
         process.defaults.push(format!("autoscale cpu {DEFAULT_CPU_PERCENT}%"));
+    }
+
+    if let Some(command) = section.get("command")
+        && limits.iter().any(|limits| limits.min == 0 && limits.max > 0)
+    {
+        command.fail("runs in an instance, so nothing would run it with min = 0: set min = 1");
     }
 
     let never_sleeps = limits.iter().all(|limits| limits.min > 0);
@@ -90,6 +104,7 @@ fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec
         memory_percent: section.get("memory").and_then(|field| percent(&field, MEMORY_PERCENT_MAX)),
         concurrency: concurrency.map(|requests| requests as u32),
         rate_milli: section.get("rate").and_then(|field| rate_milli(&field)),
+        command: read_command(section),
         down_after: window("down_after").unwrap_or(default.down_after),
         idle_after: window("idle_after").unwrap_or(default.idle_after),
         warm_up: section.get("warm_up").and_then(|field| duration(&field, Duration::ZERO, HOUR, "1m")),
@@ -113,6 +128,39 @@ fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec
     Some(policy)
 }
 
+fn read_command(section: &Section<'_>) -> Option<ScalingCommand> {
+    let Some(command) = section.get("command") else {
+        for field in ["target", "interval", "timeout"].iter().filter_map(|key| section.get(key)) {
+            field
+                .fail("applies only with a command that prints a number: add command = \"bin/queue-length\"");
+        }
+        return None;
+    };
+    let Some(target) = section.get("target") else {
+        command.fail("needs target, the part of its number that one instance handles, such as target = 25");
+        return None;
+    };
+
+    let time = |key, max| section.get(key).and_then(|at| duration(&at, Duration::from_secs(1), max, "10s"));
+    let interval = time("interval", HOUR).unwrap_or(ScalingCommand::DEFAULT_INTERVAL);
+    let timeout = time("timeout", COMMAND_TIMEOUT_MAX).unwrap_or(ScalingCommand::DEFAULT_TIMEOUT);
+    let target_milli = command_target_milli(&target);
+    Some(ScalingCommand { words: command.command()?, target_milli: target_milli?, interval, timeout })
+}
+
+fn command_target_milli(field: &Field<'_>) -> Option<u64> {
+    let milli = field.number_text().and_then(|text| parse_thousandths(&text));
+    let milli = milli.filter(|milli| (1..=COMMAND_TARGET_MAX * 1000).contains(milli));
+    if milli.is_none() {
+        field.fail(format_args!(
+            "must be a number from 0.001 to {COMMAND_TARGET_MAX}, such as 25; it is {}",
+            field.as_written()
+        ));
+    }
+
+    milli
+}
+
 fn check_process(field: &Field<'_>, process: &Section<'_>, spec: &ProcessSpec, policy: &AutoscaleSpec) {
     if process.get("count").is_some() {
         field.fail("cannot be combined with \"count\": remove count, and set min and max");
@@ -129,11 +177,13 @@ fn check_process(field: &Field<'_>, process: &Section<'_>, spec: &ProcessSpec, p
 }
 
 fn check_without_port(section: &Section<'_>, policy: &AutoscaleSpec) {
-    if let Some(min) = section.get("min").filter(|_| policy.min == 0) {
+    if let Some(min) = section.get("min").filter(|_| policy.min == 0 && policy.command.is_none()) {
         min.fail("is 0, but no request can wake a process without a port: add port = 8080, or set min = 1");
     }
     for target in ["concurrency", "rate"].iter().filter_map(|key| section.get(key)) {
-        target.fail("counts requests, but the process has no port: add port = 8080, or use cpu or memory");
+        target.fail(
+            "counts requests, but the process has no port: add port = 8080, or use cpu, memory or command",
+        );
     }
 }
 
@@ -197,6 +247,8 @@ mod tests {
             ("max = 2, concurrency = 20, rate = 100", "1 to 2 instances, concurrency 20, rate 100/s"),
             ("max = 2, rate = '30/min'", "1 to 2 instances, rate 0.5/s"),
             ("max = 2, rate = 2.5", "1 to 2 instances, rate 2.5/s"),
+            ("max = 5, command = 'llen jobs', target = 25", "1 to 5 instances, target 25"),
+            ("max = 5, command = ['age'], target = 0.5, cpu = 80", "1 to 5 instances, cpu 80%, target 0.5"),
         ] {
             let spec = parse("web", &format!("autoscale = {{ {table} }}")).unwrap();
             assert_eq!(spec.autoscale.unwrap().to_string(), expected);
@@ -223,6 +275,14 @@ mod tests {
             ("web", "max = 2", "exclusive = true", "needs max = 1"),
             ("mailer", "min = 0, max = 2", "", "no request can wake"),
             ("mailer", "max = 2, rate = 5", "", "has no port"),
+            ("mailer", "max = 2, command = 'count'", "", "needs target"),
+            ("mailer", "max = 2, target = 5", "", "only with a command"),
+            ("mailer", "max = 2, interval = '5s'", "", "only with a command"),
+            ("mailer", "max = 2, command = [], target = 5", "", "must name a program"),
+            ("mailer", "max = 2, command = 'count', target = 0", "", "must be a number from 0.001"),
+            ("mailer", "max = 2, command = 'count', target = '70%'", "", "must be a number from 0.001"),
+            ("mailer", "min = 0, max = 2, command = 'count', target = 5", "", "nothing would run it"),
+            ("web", "min = 0, max = 2, command = 'count', target = 5", "", "nothing would run it"),
         ] {
             let error = parse(process, &format!("autoscale = {{ {table} }}\n{other}")).unwrap_err();
             assert!(error.starts_with("nodectl.toml:4:") && error.contains(expected), "{table}: {error}");
