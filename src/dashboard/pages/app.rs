@@ -155,6 +155,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
         Box::pin(super::source::stacks::notice(context, status)).await,
         super::monitoring::alerts::summary(context, app).await,
         rollout::render(context, status).await,
+        Box::pin(super::monitoring::queues::render(context, status)).await,
         super::monitoring::usage::charts(context, app).await,
         html! { @if !context.has_one_node() {
             (section("Placement", topology::legend(), topology::render(context, instances.clone(), false)))

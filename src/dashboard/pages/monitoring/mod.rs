@@ -6,5 +6,6 @@ pub(super) mod audit;
 pub(super) mod incidents;
 pub(super) mod logs;
 mod period;
+pub(super) mod queues;
 pub(super) mod requests;
 pub(super) mod usage;
