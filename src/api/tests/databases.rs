@@ -432,6 +432,24 @@ async fn single_valkey_stays_a_plain_server_until_it_is_resized() {
 }
 
 #[tokio::test]
+async fn status_of_an_app_warns_of_its_valkey_with_one_member() {
+    let world = world().await;
+    create(&world, "valkey", "cache").await;
+    add_nodes(&world);
+    world.deployed("app = 'shop'\ndatabases = ['cache']").await;
+    world.deployed("app = 'blog'").await;
+
+    for (app, expected) in [("shop", 1), ("cache", 1), ("blog", 0)] {
+        let request = v1::StatusRequest { target: app.into(), ..Default::default() };
+        let mut client = v1::apps_client::AppsClient::new(world.channel.clone());
+        let mut replies = client.status(request).await.unwrap().into_inner();
+        let warnings = replies.message().await.unwrap().unwrap().apps.remove(0).warnings;
+        let count = warnings.iter().filter(|it| it.starts_with("database cache has one member")).count();
+        assert_eq!(count, expected, "{app}: {warnings:?}");
+    }
+}
+
+#[tokio::test]
 async fn members_of_a_valkey_follow_a_restored_volume_and_none_can_be_reset() {
     let world = world().await;
     add_nodes(&world);

@@ -1,5 +1,7 @@
 //! Says what the loss of its node would cost a Valkey that has one member. Pure.
 
+use crate::auth;
+use nodectl_controller::history::reliance;
 use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::app::job::schedule::format_time;
@@ -31,4 +33,11 @@ pub(crate) fn check(state: &ClusterState, app: &App) -> Vec<Finding> {
         Means::Command(command)
     };
     vec![Finding::warning(key, text).with_remedy("add failover", means)]
+}
+
+/// The same for the databases that the app uses, and that the caller may see.
+pub(crate) fn check_databases_of(state: &ClusterState, app: &App) -> Vec<Finding> {
+    let keys = reliance::databases(state, app);
+    let visible = keys.iter().filter(|key| **key != app.key && auth::sees_app(key));
+    visible.filter_map(|key| state.app(key)).flat_map(|database| check(state, database)).collect()
 }

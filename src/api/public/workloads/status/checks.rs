@@ -47,6 +47,7 @@ const CHECKS: &[Check] = &[
     of_one_app(DEPENDENCY_DOWN, |it| dependencies::check(it.state, it.app)),
     of_every_app("local-backups", |it| it.warn(it.state.same_machine_warning(&it.app.key))),
     of_every_app("single-member", |it| single_member::check(it.state, it.app)),
+    of_one_app("single-member", |it| single_member::check_databases_of(it.state, it.app)),
     of_one_app(AUTOSCALE_FAILING, scaling::check),
     of_one_app("private-site-file", |it| it.warn(it.inspection.site_files.clone())),
     of_one_app("ignored-env-file", |it| it.warn(it.inspection.env_files.clone())),
