@@ -26,6 +26,8 @@ pub enum Status {
     Torn,
     Failed,
     OptedOut,
+    /// A Valkey member that is not the primary now. It keeps the backups from its times as the primary.
+    Standby,
     Off,
     Deleted,
 }
@@ -43,6 +45,7 @@ impl Status {
             Status::Torn => "torn",
             Status::Failed => "failed",
             Status::OptedOut => "opted-out",
+            Status::Standby => "standby",
             Status::Off => "off",
             Status::Deleted => "deleted",
         }
@@ -62,6 +65,8 @@ pub struct Series {
     pub is_late: bool,
     /// The volume's content was replaced, or the cluster restored, since its last backup.
     pub is_replaced: bool,
+    /// See [`Status::Standby`].
+    pub is_standby: bool,
     is_on: bool,
 }
 
@@ -81,6 +86,7 @@ impl Series {
             next_at_ms: None,
             is_late: false,
             is_replaced: false,
+            is_standby: subject.volume().is_some_and(|key| state.is_valkey_standby(key)),
             is_on: store.is_on,
         };
         if !series.is_scheduled() {
@@ -179,6 +185,8 @@ impl Series {
             Status::Failed
         } else if self.is_deleted() {
             Status::Deleted
+        } else if self.is_standby {
+            Status::Standby
         } else if self.policy.spec.is_opted_out {
             Status::OptedOut
         } else if self.is_late && !self.has_no_data() {

@@ -131,7 +131,7 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
     for subject in selected {
         let series = Series::of(state, &store, &subject, now_ms);
         let backups = state.catalogue(&series.repository);
-        if series.is_deleted() || subject.volume().is_some_and(|key| state.is_valkey_standby(key)) {
+        if series.is_deleted() || series.is_standby {
             continue;
         }
 

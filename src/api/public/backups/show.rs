@@ -154,7 +154,7 @@ pub(crate) fn overview(state: &ClusterState, now_ms: u64) -> Option<v1::BackupOv
         if *series.subject() == Subject::Cluster {
             overview.cluster_at_ms = latest.map(|latest| latest.at_ms);
         }
-        if series.record.is_none() {
+        if series.record.is_none() || series.is_standby {
             continue;
         }
 

@@ -17,6 +17,7 @@ pub(in crate::pages) fn state(series: &v1::BackupSeries) -> State {
         "late" => (Tone::Degraded, "late"),
         "torn" => (Tone::Failed, "torn"),
         "opted-out" => (Tone::Stopped, "opted out"),
+        "standby" => (Tone::Stopped, "standby"),
         "deleted" => (Tone::Stopped, "volume deleted"),
         _ if series.is_running => (Tone::Changing, "running"),
         _ if series.count == 0 || series.status == "none" => (Tone::Degraded, "no backup"),

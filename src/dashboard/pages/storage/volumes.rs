@@ -54,7 +54,8 @@ pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Vec<Html> 
         !context.is_database(app_of(&name)) || list.volumes.iter().any(|series| series.volume == name)
     });
 
-    let is_wanted = |series: &v1::BackupSeries| !matches!(series.status.as_str(), "opted-out" | "deleted");
+    let is_wanted =
+        |series: &v1::BackupSeries| !matches!(series.status.as_str(), "opted-out" | "standby" | "deleted");
     let actions = html! { @if list.is_on && list.volumes.iter().any(is_wanted) {
         (context.button("Back up all", "backup-run", &[("volume", app)]))
     } };

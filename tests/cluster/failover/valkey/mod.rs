@@ -146,6 +146,8 @@ fn backup_of_a_former_primary_replaces_the_data_of_all(queue: &Queue<'_>) {
     queue.run(&["backups", "run", "queue"]);
     queue.run(&["db", "switchover", "queue"]);
     queue.wait_until_ready();
+    let listed = queue.run(&["backups", "show", "queue"]);
+    assert!(listed.contains("standby") && !listed.contains("opted-out"), "{listed}");
 
     queue.run(&["db", "connect", "queue", "SET", "early", "replaced"]);
     queue.run(&["backups", "restore", "queue", "--yes"]);
