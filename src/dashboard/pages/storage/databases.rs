@@ -203,7 +203,8 @@ fn members(context: &Context, status: &v1::DatabaseStatus) -> Html {
 
 fn backups(context: &Context, status: &v1::DatabaseStatus) -> Html {
     let (backups, is_postgres) = (status.backups.clone().unwrap_or_default(), status.engine == "postgres");
-    let volume = format!("{}/data.1", status.name);
+    let primary = status.members.iter().find(|member| member.role == "primary");
+    let volume = format!("{}/data.{}", status.name, primary.map_or(1, |member| member.slot));
     let actions = html! {
         @if is_postgres {
             @if backups.latest_restore_ms > 0 && status.may_change {
