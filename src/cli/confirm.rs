@@ -74,7 +74,8 @@ pub fn no_warnings<R>(_: R) -> Vec<String> {
 
 /// The dry run of an encoded request.
 async fn dry_run(client: &Client, method: &str, request: Vec<u8>) -> anyhow::Result<v1::DryRun> {
-    let message = v1::DryRunRequest { method: method.to_owned(), request: request.into() };
+    let message =
+        v1::DryRunRequest { method: method.to_owned(), request: request.into(), assumes_consent: false };
     let reply =
         DryRunsClient::new(client.channel().await?).show(request_within(message, DEPLOY_WITHIN)).await;
     Ok(reply.map_err(from_status)?.into_inner())

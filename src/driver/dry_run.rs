@@ -81,7 +81,11 @@ impl<F: Frontend> Driver<F> {
 }
 
 fn request_of<Q: Message, R>(method: Method<Q, R>, message: &Q) -> DryRunRequest {
-    DryRunRequest { method: method.name.to_owned(), request: message.encode_to_vec().into() }
+    DryRunRequest {
+        method: method.name.to_owned(),
+        request: message.encode_to_vec().into(),
+        assumes_consent: false,
+    }
 }
 
 /// It drops the reply, which is that of another method than the server's caller has named.

@@ -45,6 +45,12 @@ impl v1::EditOptions {
         accepted
     }
 
+    /// Consents to the findings with the code of this id. An edit has no field for a single finding.
+    pub fn accept(&mut self, id: &str) {
+        self.leave_volumes |= code_of(id) == LEFT_VOLUME;
+        self.accept_anonymous_access |= code_of(id) == ANONYMOUS_ACCESS;
+    }
+
     /// Consents to every finding that an edit can have.
     pub fn accept_all(&mut self) {
         self.leave_volumes = true;
@@ -55,12 +61,7 @@ impl v1::EditOptions {
 impl v1::DeployRepositoryRequest {
     /// As [`v1::DeployRequest::accepted`].
     pub fn accepted(&self) -> Vec<String> {
-        of_leave_volumes(self.leave_volumes)
-    }
-
-    /// Consents to the findings with these codes, as far as the message has a field for them.
-    pub fn accept_codes(&mut self, codes: &[&str]) {
-        self.leave_volumes |= codes.contains(&LEFT_VOLUME);
+        [of_leave_volumes(self.leave_volumes), self.accepted_findings.clone()].concat()
     }
 }
 

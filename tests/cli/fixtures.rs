@@ -121,6 +121,7 @@ pub fn app(instances: Vec<Instance>) -> AppStatus {
         omitted_fields: Vec::new(),
         project: None,
         has_hidden_project_apps: false,
+        maintenance: None,
         is_database: false,
         state: String::new(),
         health: String::new(),

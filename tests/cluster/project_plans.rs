@@ -29,7 +29,11 @@ fn call(node: &Node, method: &str, request: Vec<u8>, fingerprint: &str) -> Resul
 }
 
 fn dry_run(node: &Node, method: &str, request: &impl Message) -> v1::DryRun {
-    let request = v1::DryRunRequest { method: method.into(), request: request.encode_to_vec().into() };
+    let request = v1::DryRunRequest {
+        method: method.into(),
+        request: request.encode_to_vec().into(),
+        assumes_consent: false,
+    };
     v1::DryRun::decode(call(node, rpc::dry_runs::SHOW.name, request.encode_to_vec(), "").unwrap()).unwrap()
 }
 

@@ -17,7 +17,11 @@ pub(super) async fn dry_run<Q: Message, R>(
     request: Q,
 ) -> Result<v1::DryRun, Status> {
     let before = world.store.state();
-    let request = v1::DryRunRequest { method: method.name.into(), request: request.encode_to_vec().into() };
+    let request = v1::DryRunRequest {
+        method: method.name.into(),
+        request: request.encode_to_vec().into(),
+        assumes_consent: false,
+    };
     let reply = DryRunsClient::new(world.channel.clone()).show(request).await;
     assert!(world.store.state() == before, "{} changed the state", method.name);
     Ok(reply?.into_inner())

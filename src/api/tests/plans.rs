@@ -167,7 +167,8 @@ fn add_owner(world: &World, name: &str, tenant: &str) {
 async fn check(world: &World, method: &str, request: Bytes) -> Result<Vec<String>, Status> {
     let before = world.store.state();
     let listed_before = listed_facts(world).await?;
-    let dry_run = v1::DryRunRequest { method: method.to_owned(), request: request.clone() };
+    let dry_run =
+        v1::DryRunRequest { method: method.to_owned(), request: request.clone(), assumes_consent: false };
     let plan = call(world, rpc::dry_runs::SHOW.name, dry_run.encode_to_vec().into()).await?;
     let plan = v1::DryRun::decode(plan).unwrap();
     assert!(world.store.state() == before, "the dry run of {method} changed the state");

@@ -68,7 +68,7 @@ pub(super) async fn of_request(
     method: &str,
     request: Bytes,
 ) -> Result<(Html, String), Status> {
-    let request = v1::DryRunRequest { method: method.to_owned(), request };
+    let request = v1::DryRunRequest { method: method.to_owned(), request, assumes_consent: false };
     match context.client.write(rpc::dry_runs::SHOW, request).await {
         Ok(dry_run) => Ok((render(&dry_run, method), dry_run.fingerprint)),
         Err(error) if error.code() == Code::Unimplemented => Ok((

@@ -83,10 +83,16 @@ impl Report {
         }
 
         let mut merged = v1::DryRun::default();
+        let mut summaries = Vec::new();
         let mut hasher = blake3::Hasher::new();
         for part in self.dry_runs {
             hasher.update(part.fingerprint.as_bytes());
             merged.apps.extend(part.apps);
+            merged.losses.extend(part.losses);
+            merged.findings.extend(part.findings);
+            if !part.summary.is_empty() {
+                summaries.push(part.summary);
+            }
             for effect in part.effects {
                 if !merged.effects.contains(&effect) {
                     merged.effects.push(effect);
@@ -97,6 +103,7 @@ impl Report {
         // One of them names the commit, which the fingerprints of the parts do not cover.
         hasher.update(merged.effects.concat().as_bytes());
         merged.fingerprint = hasher.finalize().to_hex().to_string();
+        merged.summary = summaries.join(" ");
         merged.effects.extend(self.warnings);
         Some(merged)
     }

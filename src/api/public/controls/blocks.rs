@@ -1,6 +1,7 @@
 //! Adds, removes and lists blocked clients.
 
 use super::{Planned, describe_networks, parse_networks};
+use crate::public::dry_runs::forecast;
 use crate::public::scope::Scope;
 use crate::public::workloads::rollout::deploy::check_not_leaving;
 use crate::{Fault, auth};
@@ -37,13 +38,11 @@ pub(super) fn plan_add(
         Some(at_ms) => format!("for {}", Span(Duration::from_millis(at_ms - now_ms))),
         None => "until it is removed".to_owned(),
     };
+    let block = format!("{} for {}, {end}", describe_networks(&networks), describe_owner(app.as_ref()));
+    forecast::set_summary(format!("Blocks {block}."));
     Ok(Planned {
         writes,
-        summary: format!(
-            "blocked {} for {}, {end}",
-            describe_networks(&networks),
-            describe_owner(app.as_ref())
-        ),
+        summary: format!("blocked {block}"),
         warnings: addition_warnings(state, app.as_ref(), &networks, expires_at_ms),
     })
 }

@@ -22,7 +22,7 @@ pub(crate) async fn check(routes: Routes, request: Request<Body>) -> Result<Requ
         client = client.with_tenant(call.tenant.as_str());
     }
 
-    let dry_run = v1::DryRunRequest { method: call.method.clone(), request: message };
+    let dry_run = v1::DryRunRequest { method: call.method.clone(), request: message, assumes_consent: false };
     let reply = super::call_once(&client, rpc::dry_runs::SHOW.name, dry_run.encode_to_vec().into()).await?;
     let present = v1::DryRun::decode(reply).map_err(|error| Status::internal(error.to_string()))?.fingerprint;
     if shown != present {

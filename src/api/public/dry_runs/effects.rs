@@ -18,15 +18,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The state before and after a call.
-struct Change {
-    before: ClusterState,
-    after: ClusterState,
+pub(super) struct Change {
+    pub before: ClusterState,
+    pub after: ClusterState,
 }
 
 pub(super) struct States {
-    immediate: Change,
+    pub immediate: Change,
     /// Both once the scheduler has finished, so that work in progress is not attributed to the call.
-    settled: Change,
+    pub settled: Change,
 }
 
 /// An instance's slot, release, generation and node, and its id if it exists already. A simulation's ids mean nothing.
@@ -83,7 +83,7 @@ impl States {
         apps.iter().filter(|key| auth::sees_app(key)).map(of_app).collect()
     }
 
-    fn apps(&self) -> BTreeSet<AppKey> {
+    pub fn apps(&self) -> BTreeSet<AppKey> {
         let Self { immediate: Change { before, after }, settled } = self;
         let mut apps: BTreeSet<AppKey> = keys(differing(&before.apps, &after.apps));
         apps.extend(differing(&before.deployments, &after.deployments).map(|((app, _), _)| app.clone()));
@@ -277,7 +277,7 @@ impl Change {
         effects
     }
 
-    fn of_nodes(&self) -> Vec<String> {
+    pub fn of_nodes(&self) -> Vec<String> {
         let changed = keys(differing(&self.before.nodes, &self.after.nodes));
         let nodes = changed.iter().filter_map(|id| self.after.nodes.get(id));
         let describe = |node: &Arc<Node>| {
@@ -304,7 +304,7 @@ impl Change {
     }
 
     /// Only owners and administrators can make these changes, and the methods' replies name the same users and tokens.
-    fn of_access(&self) -> Vec<String> {
+    pub fn of_access(&self) -> Vec<String> {
         let Self { before, after } = self;
         let tokens = keys(differing(&before.tokens, &after.tokens));
         let revoked = tokens.iter().filter(|id| !after.tokens.contains_key(*id));
@@ -343,7 +343,9 @@ pub(super) fn keys_on_disk(node: &Node) -> Option<String> {
     })
 }
 
-fn keys<'a, K: Ord + Clone + 'a, V: 'a>(entries: impl Iterator<Item = (&'a K, &'a V)>) -> BTreeSet<K> {
+pub(super) fn keys<'a, K: Ord + Clone + 'a, V: 'a>(
+    entries: impl Iterator<Item = (&'a K, &'a V)>,
+) -> BTreeSet<K> {
     entries.map(|(key, _)| key.clone()).collect()
 }
 
@@ -352,11 +354,11 @@ pub(crate) fn listed(names: impl Iterator<Item = impl ToString>) -> Option<Strin
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-fn running_deployment<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Deployment>> {
+pub(super) fn running_deployment<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Deployment>> {
     state.deployments.get(&(app.key.clone(), app.deployment?))
 }
 
-fn intended_release<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a Arc<Release>> {
+pub(super) fn intended_release<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a Arc<Release>> {
     let app = state.app(key)?;
     state.release(key, app.target.or(app.serving)?)
 }

@@ -4,13 +4,17 @@
 //!   request ─► the method's handler ─► `copy` of the store ─► the scheduler ─► `effects`
 //!                      └─► `forecast`: the effects of work that it only stores, such as an operation
 //! ```
+//!
+//! `summary` and `losses` then give the few sentences that a person reads first.
 
 pub(crate) mod confirmation;
 mod copy;
 mod earlier;
 mod effects;
 pub(crate) mod forecast;
+mod losses;
 pub(crate) mod stored_work;
+pub(crate) mod summary;
 
 pub(crate) use effects::listed;
 
@@ -174,17 +178,24 @@ impl Api {
         }
 
         let handler = Box::pin(call_once(&client, &request.method, request.request));
-        let (reply, forecast) = forecast::collect(auth::scope(call, Some(self.store.clone()), handler)).await;
+        let handler = auth::scope(call, Some(self.store.clone()), handler);
+        let (reply, mut forecast) = forecast::collect(request.assumes_consent, handler).await;
         let reply = reply?;
 
-        let after = forecast.state.unwrap_or_else(|| copy.view().state);
+        let after = forecast.state.take().unwrap_or_else(|| copy.view().state);
         let states = tokio::task::spawn_blocking(move || effects::States::settle(before, after));
         let states = states.await.map_err(|error| Fault::Internal(error.to_string()))?;
         let mut dry_run = states.describe();
-        dry_run.effects.splice(0..0, forecast.effects);
+        let summary = summary::choose(&states, &forecast, &dry_run);
+        let mut losses = losses::list(&states, &forecast);
+        losses.retain(|loss| *loss != summary);
+        dry_run.effects.splice(0..0, forecast.effects.into_iter().map(|effect| effect.text));
 
         let hashed = [dry_run.encode_to_vec(), states.basis(forecast.apps).into_bytes()].concat();
         dry_run.fingerprint = blake3::hash(&hashed).to_hex().to_string();
+        dry_run.summary = summary;
+        dry_run.losses = losses;
+        dry_run.findings = forecast.findings.iter().map(v1::Finding::from).collect();
         dry_run.effects.extend(forecast.warnings);
         dry_run.reply = reply;
         Ok(dry_run)

@@ -1,5 +1,6 @@
 //! Describes stored operations and queued restores from their records, which are all that the leader acts on.
 
+use super::forecast::Effect;
 use crate::auth;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
@@ -18,59 +19,65 @@ use nodectl_scheduler::volume_drain::groups_on;
 use std::collections::BTreeSet;
 
 /// The effects of a new operation, apart from those on releases and instances, which its handler rehearses.
-pub(crate) fn of_operation(state: &ClusterState, operation: &Operation) -> Vec<String> {
+pub(crate) fn of_operation(state: &ClusterState, operation: &Operation) -> Vec<Effect> {
     match &operation.plan {
-        Plan::DatabaseReplacement(plan) => of_replacement(state, &operation.app_key(&plan.source), plan),
-        Plan::DatabasePassword(plan) => of_password(state, &operation.app_key(&plan.database), plan),
+        Plan::DatabaseReplacement(plan) => {
+            plain(of_replacement(state, &operation.app_key(&plan.source), plan))
+        }
+        Plan::DatabasePassword(plan) => plain(of_password(state, &operation.app_key(&plan.database), plan)),
         Plan::ProjectData(plan) if plan.is_restore => of_project_restore(state, plan),
         Plan::ProjectData(plan) => {
             let stopped = listed(&plan.stopped).map(|apps| format!("Stops {apps} during the backup."));
-            [format!("Backs up project {}.", plan.name)].into_iter().chain(stopped).collect()
+            plain([format!("Backs up project {}.", plan.name)].into_iter().chain(stopped))
         }
         Plan::ProjectRollout(plan) => {
             let backup = plan.deploy.as_ref().and_then(|deploy| deploy.backup);
-            Vec::from_iter(backup.map(|_| format!("Backs up project {} first.", plan.name)))
+            Vec::from_iter(backup.map(|_| Effect::side(format!("Backs up project {} first.", plan.name))))
         }
-        Plan::NodeRestart(plan) => of_restart(state, plan),
-        Plan::NodeLeave(plan) => of_leave(state, plan),
-        Plan::VolumeMove(plan) => of_move(plan),
+        Plan::NodeRestart(plan) => plain(of_restart(state, plan)),
+        Plan::NodeLeave(plan) => plain(of_leave(state, plan)),
+        Plan::VolumeMove(plan) => plain(of_move(plan)),
         // `DataRollbacks/Plan` has its sentences.
         Plan::DataRollback(_) => Vec::new(),
     }
 }
 
-pub(crate) fn of_backup_task(state: &ClusterState, task: &Task) -> Vec<String> {
+pub(crate) fn of_backup_task(state: &ClusterState, task: &Task) -> Vec<Effect> {
     match task {
         Task::Restore(replacements) => {
             replacements.iter().flat_map(|it| of_volume_restore(state, it)).collect()
         }
         Task::Remove { subject, ids } => {
             let ids = listed(ids.iter().map(|id| format!("{id:.8}"))).unwrap_or_default();
-            vec![format!("Deletes these backups of {subject} for good: {ids}.")]
+            vec![Effect::loss(format!("Deletes these backups of {subject} for good: {ids}."))]
         }
         Task::BackUp(_) | Task::Verify(_) | Task::VerifyDatabase(_) => Vec::new(),
     }
 }
 
-fn of_volume_restore(state: &ClusterState, replacement: &Replacement) -> Vec<String> {
+fn plain(sentences: impl IntoIterator<Item = String>) -> Vec<Effect> {
+    sentences.into_iter().map(Effect::from).collect()
+}
+
+fn of_volume_restore(state: &ClusterState, replacement: &Replacement) -> Vec<Effect> {
     let Replacement { source, target, backup, .. } = replacement;
-    let mut effects = vec![match replacement.starts_empty() {
+    let mut effects = plain([match replacement.starts_empty() {
         true => format!("Volume {target} starts empty."),
         false => {
             let time = format_time(backup.at_ms, "UTC");
             format!("Volume {target} gets the data of {source} from {time} (backup {:.8}).", backup.id)
         }
-    }];
+    }]);
 
     effects.push(match replacement.replaces {
         0 if state.app(&target.app).is_none() => {
-            format!("Volume {target} is new, and there is no app {} to mount it.", target.app)
+            format!("Volume {target} is new, and there is no app {} to mount it.", target.app).into()
         }
-        0 => format!("Volume {target} is new."),
+        0 => format!("Volume {target} is new.").into(),
         _ if replacement.is_lost => lost_data(target),
-        _ => format!("The present data of volume {target} goes to the trash."),
+        _ => Effect::loss(format!("The present data of volume {target} goes to the trash.")),
     });
-    effects.extend(restarts_for(state, target));
+    effects.extend(restarts_for(state, target).map(Effect::from));
     effects
 }
 
@@ -82,7 +89,7 @@ fn restarts_for(state: &ClusterState, volume: &VolumeKey) -> Option<String> {
 }
 
 /// The moves of data that the leader starts for a drain. The scheduler's simulation has none of them.
-pub(crate) fn of_drain(state: &ClusterState, node: &Node) -> Vec<String> {
+pub(crate) fn of_drain(state: &ClusterState, node: &Node) -> Vec<Effect> {
     let mut groups = groups_on(state, node);
     groups.retain(|group| group.is_wanted(state) && group.obstacle().is_none());
 
@@ -96,22 +103,23 @@ pub(crate) fn of_drain(state: &ClusterState, node: &Node) -> Vec<String> {
             effects.push(format!("The member of database {} moves to another node.", database.key));
         }
     }
-    effects
+    effects.into_iter().map(Effect::side).collect()
 }
 
-fn of_project_restore(state: &ClusterState, plan: &ProjectData) -> Vec<String> {
+fn of_project_restore(state: &ClusterState, plan: &ProjectData) -> Vec<Effect> {
     let ProjectData { name, backup, .. } = plan;
     let time = format_time(backup.at_ms, "UTC");
     let mut effects =
-        vec![format!("Project {name} gets the data and releases from {time} (backup {}).", backup.id)];
-    effects.extend(listed(&plan.stopped).map(|apps| format!("Stops {apps} during the restore.")));
+        plain([format!("Project {name} gets the data and releases from {time} (backup {}).", backup.id)]);
+    effects
+        .extend(listed(&plan.stopped).map(|apps| Effect::from(format!("Stops {apps} during the restore."))));
 
     let Some(swap) = &plan.swap else { return effects };
     for target in &swap.targets {
         let key = &target.key;
         let fate = match undo_entry(state, swap, key) {
             _ if target.replaces == 0 => {
-                effects.push(format!("Volume {key} is new."));
+                effects.push(format!("Volume {key} is new.").into());
                 continue;
             }
             _ if target.is_lost => {
@@ -122,20 +130,20 @@ fn of_project_restore(state: &ClusterState, plan: &ProjectData) -> Vec<String> {
             Some(_) => "is backed up, and replaced",
             None => "is not backed up, and goes to the trash",
         };
-        effects.push(format!("The present data of volume {key} {fate}."));
+        effects.push(Effect::loss(format!("The present data of volume {key} {fate}.")));
     }
     for (key, _) in &swap.undeleted {
-        effects.push(format!("Volume {key} returns from the trash."));
+        effects.push(format!("Volume {key} returns from the trash.").into());
     }
     let omitted = listed(&backup.omitted_volumes);
-    effects.extend(
-        omitted.map(|names| format!("The backup lacks these volumes, which keep their data: {names}.")),
-    );
+    effects.extend(omitted.map(|names| {
+        Effect::from(format!("The backup lacks these volumes, which keep their data: {names}."))
+    }));
     effects
 }
 
-fn lost_data(volume: &VolumeKey) -> String {
-    format!("The present data of volume {volume} is out of reach, and is replaced.")
+fn lost_data(volume: &VolumeKey) -> Effect {
+    Effect::loss(format!("The present data of volume {volume} is out of reach, and is replaced."))
 }
 
 fn of_replacement(state: &ClusterState, key: &AppKey, plan: &DatabaseReplacement) -> Vec<String> {

@@ -60,6 +60,10 @@ impl PushGate {
             }
         }
 
+        if !is_redeploy || dry_run.summary.is_empty() {
+            let Connection { url, branch, .. } = &access.connection;
+            dry_run.summary = format!("Deploys each commit to {branch} of {url} as {}.", access.app);
+        }
         let hashed = effects.concat() + &dry_run.fingerprint;
         dry_run.fingerprint = blake3::hash(hashed.as_bytes()).to_hex().to_string();
         dry_run.effects.splice(0..0, effects);

@@ -99,7 +99,8 @@ async fn rehearse(api: &Api, project: &AppKey, request: &v1::ProjectRolloutReque
             Ok(reply) => forecast::add_findings(&Vec::from_iter(reply.findings.iter().map(Finding::from))),
             Err(fault) => {
                 // The operation may still succeed, once the services before this one run.
-                forecast::add_effects([format!("{} is deployed, unless it is refused then.", service.app)]);
+                let effect = format!("{} is deployed, unless it is refused then.", service.app);
+                forecast::add_effects([forecast::Effect::side(effect)]);
                 forecast::add_warnings([format!("{} would be refused now: {fault}", service.app)]);
             }
         }

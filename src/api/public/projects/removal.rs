@@ -1,6 +1,7 @@
 //! The ProjectLifecycle service: removes a project with one command, so that a refusal changes nothing.
 
 use super::record::{self, project_key};
+use crate::public::dry_runs::{forecast, summary};
 use crate::public::forge;
 use crate::public::workloads::storage::volume_warnings;
 use crate::transaction::Transaction;
@@ -42,6 +43,14 @@ impl Api {
         if let Some(disconnection) = &disconnection {
             transaction.add(disconnection.action())?;
         }
+
+        let keeps_volumes = !request.volumes && apps.iter().any(|key| state.volumes_of(key).next().is_some());
+        forecast::set_summary(format!(
+            "Removes the project {} with its {}{}.",
+            project.app,
+            summary::counted(apps.len(), "app"),
+            if keeps_volumes { ", and keeps its volumes" } else { "" }
+        ));
 
         let mut reply = describe(&state, &project, &apps, request.volumes);
         for key in &living {

@@ -59,10 +59,7 @@ fn means(answers: &Answers, open: &[Finding]) -> String {
             let flags = flags([answers.accepted.clone(), ids].concat());
             format!("run: {program} git repo set{flags} --commit {commit:.12} -a {app}")
         }
-        Some(ConsentWay::Form) if has_only_volumes => {
-            "tick the box that leaves volumes behind (a consent in the API)".to_owned()
-        }
-        Some(ConsentWay::Form) => format!("run `nodectl deploy{}` once in a clone", flags(ids)),
+        Some(ConsentWay::Form) => format!("use{} (a consent in the API)", flags(ids)),
     };
     plain(&means)
 }

@@ -42,7 +42,7 @@ pub(super) fn request(context: &Context) -> Result<v1::DeployRepositoryRequest, 
         env: variables::parse(context.field("env"))?,
         ..Default::default()
     };
-    request.accept_codes(consents::posted(context));
+    request.accepted_findings = consents::posted(context).iter().map(ToString::to_string).collect();
     Ok(request)
 }
 

@@ -69,6 +69,12 @@ pub(super) fn of_plan(
     }
 }
 
+/// The loss of the plan, as one sentence.
+pub(super) fn lost_writes(plan: &v1::DataRollbackPlan) -> String {
+    let places = [plan.databases.as_slice(), plan.volumes.as_slice()].concat().join(", ");
+    format!("All writes to {places} since {} are set aside.", format_time(plan.at_ms, "UTC"))
+}
+
 /// For a command that joins the operation.
 pub(super) fn of_active(app: &AppKey, plan: &DataRollback, operation: &Operation) -> v1::DataRollbackPlan {
     v1::DataRollbackPlan { notes: vec![sentence(operation)], ..summary(app, plan) }

@@ -101,7 +101,9 @@ impl Api {
             let resumption = after.suspension_action("rehearsal", key, false);
             self.apply_to_copy(&mut after, resumption)?;
             forecast::expect_state(&after);
+            forecast::set_summary(format!("Takes {key} and its data back to v{}.", plan.release));
             forecast::add_effects(description.notes.clone());
+            forecast::add_losses([describe::lost_writes(&description)]);
             forecast::add_findings(&code.findings);
         }
         description.notes.extend(nodectl_model::finding::notes(&code.findings));

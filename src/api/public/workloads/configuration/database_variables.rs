@@ -1,6 +1,7 @@
 //! Keeps a config change from replacing the URL of an attached database unnoticed.
 
 use crate::Fault;
+use crate::public::dry_runs::forecast;
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::config::Origin;
@@ -28,6 +29,7 @@ pub(crate) fn protect<V>(
                 if values.is_empty() {
                     return Err(Fault::Conflict(format!("{variable} was not imported, because {reason}")));
                 }
+                forecast::skip_variable(&variable);
                 warnings.push(format!("warning: skipping {variable}, because {reason}"));
             } else if values.contains_key(&variable) {
                 warnings.push(format!(

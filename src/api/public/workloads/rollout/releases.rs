@@ -6,6 +6,7 @@ use super::reports::{release_changes, restore_points};
 use super::rollback_target::{Choice, is_current, is_current_except_for_hash, kept_notes};
 use super::rules::{self, Candidate};
 use super::site_rollback::ExtendedSite;
+use crate::public::dry_runs::{forecast, summary};
 use crate::public::edits::keep;
 use crate::public::workloads::status::show;
 use crate::public::workloads::{redact, target};
@@ -53,6 +54,9 @@ impl Api {
             Box::pin(self.prepare_rollback(&state, app, &request)).await?;
         findings.extend(restore_points::rollback_warning(&state, &app.key, number));
         let mut notes = finding::notes(&findings);
+        if let Some(original) = state.release(&app.key, number) {
+            forecast::set_summary(summary::of_rollback(app, original));
+        }
 
         let reply = self.propose_or_join(&action, None).await?;
         notes.extend(self.confirm_routes(&state, &app.key).await);

@@ -40,6 +40,10 @@ pub(super) fn app_status(case: &Case<'_>, reader: Reader, findings: Vec<v1::AppF
         omitted_fields: Vec::new(),
         edits: edits.iter().filter(|edit| !edit.is_adopted()).map(ToString::to_string).collect(),
         source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),
+        maintenance: state.maintenance_of(&app.key).map(|it| v1::AppMaintenance {
+            allow: it.allow.iter().map(ToString::to_string).collect(),
+            message: it.message,
+        }),
         is_database: state.database(&app.key).is_some(),
         app: Some(v1::App::from(app)),
         release: release.map(|release| crate::public::workloads::redact::release(state, release)),

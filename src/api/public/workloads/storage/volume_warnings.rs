@@ -1,10 +1,11 @@
 //! The warnings of changes that delete a volume or leave its data behind. Each names one volume.
 
+use crate::public::dry_runs::forecast;
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::copies::program;
-use nodectl_model::finding::{self, Finding, Means};
+use nodectl_model::finding::{self, Finding, Means, code};
 use nodectl_model::ids::{AppKey, NodeName};
 use nodectl_model::task::Task;
 use nodectl_scheduler::standby::{groups, last_copies_on};
@@ -102,7 +103,12 @@ pub(crate) fn deleted<'a>(
         } else {
             "is forgotten: its data remains only on a node that left the cluster".to_owned()
         };
-        format!("warning: {noun} {key} {outcome}")
+        let text = format!("{noun} {key} {outcome}");
+        // A dry run has all these volumes in one of its losses.
+        if state.can_trash(record) {
+            forecast::record_findings(&[Finding::note(key, &text).with_code(code::FORECAST)]);
+        }
+        format!("warning: {text}")
     };
 
     records.into_iter().map(warning).collect()

@@ -73,6 +73,7 @@ pub(crate) use candidate::{Candidate, Occasion};
 pub(crate) use evidence::as_rejection;
 
 use super::prepare::{Input, Prepared};
+use crate::public::dry_runs::forecast;
 use crate::{Api, Fault};
 use Occasion::{Comparison, Deploy, Edit, Rollback};
 use nodectl_model::finding::{Finding, Level, code};
@@ -182,8 +183,10 @@ impl Api {
 /// # Errors
 /// One line for each such finding, the refusals first.
 pub(crate) fn admit(findings: &[Finding], accepted: &[String]) -> Result<(), Fault> {
+    forecast::record_findings(findings);
+    let needs_consent = !forecast::assumes_consent();
     let refusals = findings.iter().filter(|finding| finding.is_refusal());
-    let unaccepted = findings.iter().filter(|finding| finding.lacks_consent(accepted));
+    let unaccepted = findings.iter().filter(|finding| needs_consent && finding.lacks_consent(accepted));
     let obstacles: Vec<&Finding> = refusals.chain(unaccepted).collect();
     let Some(first) = obstacles.first() else { return Ok(()) };
 
