@@ -282,3 +282,22 @@ async fn dry_run_of_a_deploy_needs_no_built_image() {
     assert_eq!(plan.effects, ["v2 of shop replaces v1.", "Replaces 2 instances of shop/web."]);
     assert_eq!(plan.apps[0].differences[0].after.as_deref(), Some("(not built)"));
 }
+
+#[tokio::test]
+async fn a_variable_that_is_unset_twice_leaves_the_config_and_the_manifest() {
+    let world = World::new().await;
+    world.deployed("app = 'shop'\nenv.COLOUR = 'blue'\n[process.web]").await;
+    v1::config_client::ConfigClient::new(world.channel.clone()).change(set("COLOUR")).await.unwrap();
+    world.settle();
+
+    let unset = |times: usize| v1::ChangeConfigRequest {
+        set: Default::default(),
+        unset: vec!["COLOUR".to_owned(); times],
+        ..set("")
+    };
+    let once = dry_run(&world, rpc::config::CHANGE, unset(1)).await.unwrap();
+    assert_eq!(once.summary, "Resets COLOUR to its earlier value, and deploys shop.");
+    let twice = dry_run(&world, rpc::config::CHANGE, unset(2)).await.unwrap();
+    assert_eq!(twice.summary, "Deletes COLOUR, and deploys shop.");
+    assert_eq!(twice.apps[0].differences[0].after, None);
+}

@@ -42,8 +42,8 @@ impl Api {
         let record = state.config(&config);
         let is_changed =
             |name: &&String| record.is_none_or(|record| record.difference(&values).contains_key(*name));
-        let changed_variables: Vec<String> =
-            values.keys().filter(is_changed).chain(&names).cloned().collect();
+        let of_config = values.keys().filter(is_changed).filter(|name| !names.contains(*name));
+        let changed_variables: Vec<String> = of_config.chain(&names).cloned().collect();
         let action = (!values.is_empty()).then(|| Action::SetConfig { key: config.clone(), values });
         let mut transaction = self.transaction(&state);
         if let Some(action) = action.clone() {

@@ -18,7 +18,7 @@ use nodectl_model::ids::{AppKey, ConfigSetName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Request, Response, Status};
 
 #[nodectl_macros::async_impl]
@@ -110,8 +110,11 @@ impl Api {
 
         let is_in_manifest =
             |name: &str| key.app().is_some_and(|app| variables::is_in_manifest(&state, &app, name));
+        // A name that is given twice is unset twice: in the config, and then in the manifest below that.
+        let mut seen = BTreeSet::new();
         let (of_manifest, unset): (Vec<String>, Vec<String>) = request.unset.into_iter().partition(|name| {
-            !is_in_config(&state, &key, name) && !request.set.contains_key(name) && is_in_manifest(name)
+            let is_covered = seen.insert(name.clone()) && is_in_config(&state, &key, name);
+            !is_covered && !request.set.contains_key(name) && is_in_manifest(name)
         });
         let uncovered: Vec<String> = unset
             .iter()
