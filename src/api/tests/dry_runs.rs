@@ -301,3 +301,84 @@ async fn a_variable_that_is_unset_twice_leaves_the_config_and_the_manifest() {
     assert_eq!(twice.summary, "Deletes COLOUR, and deploys shop.");
     assert_eq!(twice.apps[0].differences[0].after, None);
 }
+
+#[tokio::test]
+async fn a_redeploy_of_an_unchanged_app_deploys_nothing_and_says_so() {
+    let world = World::new().await;
+    world.deployed(SHOP).await;
+    let before = world.store.state().next_deployment;
+
+    let request = v1::EditRequest { app: "shop".into(), redeploy: true, ..Default::default() };
+    let reply = v1::edits_client::EditsClient::new(world.channel.clone()).set(request).await.unwrap();
+    assert!(!reply.get_ref().changed);
+    assert!(reply.get_ref().notes[0].ends_with("run `nodectl restart shop`"), "{reply:?}");
+    assert_eq!(world.store.state().next_deployment, before);
+}
+
+#[tokio::test]
+async fn summary_names_the_main_effect() {
+    let world = World::new().await;
+    world.deployed(SHOP).await;
+
+    let scale =
+        v1::ScaleRequest { app: "shop".into(), counts: [("web".into(), 3)].into(), ..Default::default() };
+    let scale = dry_run(&world, rpc::apps::SCALE, scale).await.unwrap();
+    assert_eq!(scale.summary, "Scales shop: web from 2 to 3 instances.");
+    assert_eq!(dry_run(&world, rpc::apps::START, shop()).await.unwrap().summary, "");
+
+    v1::config_client::ConfigClient::new(world.channel.clone()).change(set("COLOUR")).await.unwrap();
+    world.settle();
+    let mut import = set("A");
+    import.set.extend(["B", "C", "COLOUR"].map(|name| (name.to_owned(), "blue".to_owned())));
+    let import = dry_run(&world, rpc::config::CHANGE, import).await.unwrap();
+    assert_eq!(import.summary, "Adds 3 variables, changes COLOUR, and deploys shop.");
+
+    let rollback = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
+    let summary = dry_run(&world, rpc::apps::ROLLBACK, rollback).await.unwrap().summary;
+    assert!(summary.starts_with("Takes shop back to v1: ") && !summary.contains("sha256"), "{summary}");
+}
+
+#[tokio::test]
+async fn losses_of_a_removal_name_the_volume_the_domain_and_the_variables() {
+    let world = World::new().await;
+    let route = "[[route]]\nhost = 'store.localhost'";
+    world
+        .deployed(&format!("app = 'shop'\n[process.web]\nport = 80\nvolumes = ['data:/data']\n{route}"))
+        .await;
+    v1::config_client::ConfigClient::new(world.channel.clone()).change(set("COLOUR")).await.unwrap();
+    world.settle();
+
+    let plan = dry_run(&world, rpc::apps::REMOVE, v1::AppRequest { volumes: true, ..shop() }).await.unwrap();
+    assert_eq!(plan.summary, "Removes the app shop.");
+    assert_eq!(
+        plan.losses,
+        [
+            "Volume shop/data.1 goes to the trash.",
+            "Takes store.localhost offline.",
+            "Deletes 2 releases and the variables with their history."
+        ]
+    );
+}
+
+#[tokio::test]
+async fn a_dry_run_that_assumes_consent_reports_the_finding_and_has_the_fingerprint_of_the_call() {
+    let world = World::new().await;
+    world.deployed("app = 'shop'\n[process.web]\nvolumes = ['data:/data']").await;
+    let edit = |leave_volumes: bool| v1::EditRequest {
+        app: "shop".into(),
+        unset: vec!["web.volumes".into()],
+        options: Some(v1::EditOptions { leave_volumes, ..Default::default() }),
+        ..Default::default()
+    };
+    assert!(dry_run(&world, rpc::edits::SET, edit(false)).await.is_err());
+
+    let request = v1::DryRunRequest {
+        method: rpc::edits::SET.name.into(),
+        request: edit(false).encode_to_vec().into(),
+        assumes_consent: true,
+    };
+    let plan = DryRunsClient::new(world.channel.clone()).show(request).await.unwrap().into_inner();
+    let open = plan.findings.iter().find(|it| it.level() == v1::FindingLevel::NeedsConsent).unwrap();
+    assert_eq!((open.code.as_str(), open.subject.as_str()), ("left-volume", "shop/data.1"));
+    assert_eq!(plan.fingerprint, dry_run(&world, rpc::edits::SET, edit(true)).await.unwrap().fingerprint);
+}

@@ -219,8 +219,9 @@ impl Api {
         let app = state.app(key).ok_or_else(|| Fault::Internal("the app vanished from a view".into()))?;
         let unscaled: Vec<_> =
             draft.recounted().iter().filter(|it| app.scale.contains_key(*it)).cloned().collect();
-        let changed =
-            is_redeploy || !unscaled.is_empty() || prepared.hash != content_hash(&base.image, &configured);
+        let changed = (is_redeploy && has_work_for_redeploy(state, app, &base, &prepared))
+            || !unscaled.is_empty()
+            || prepared.hash != content_hash(&base.image, &configured);
         if changed && app.stopped {
             check_stopped(app, &base, &prepared)?;
         }
@@ -265,6 +266,10 @@ impl Api {
         if changed {
             reply = describe_change(&base, &prepared, &findings);
             reply.notes.extend(scale_notes);
+        } else if is_redeploy {
+            reply.notes.push(format!(
+                "{key} already runs this image with these settings; to replace its instances, run `nodectl restart {key}`"
+            ));
         }
         Ok(Plan { prepared, findings, reply, base, is_stopped })
     }
@@ -361,4 +366,13 @@ fn describe_change(base: &Release, prepared: &Prepared, findings: &[Finding]) ->
         findings: relevant.map(v1::Finding::from).collect(),
         ..Default::default()
     }
+}
+
+/// Whether a redeploy would start anything. If not, it must not record a deployment.
+fn has_work_for_redeploy(state: &ClusterState, app: &App, base: &Release, prepared: &Prepared) -> bool {
+    let is_serving = app.serving == Some(base.number) && app.target == app.serving;
+    let is_settled = is_serving && app.deployment.is_none() && !app.stopped;
+    let has_exited_instance = state.instances_of(&app.key).any(|instance| instance.observed.has_exited());
+    let runs_once = base.spec.processes.values().any(|process| process.once);
+    prepared.hash != base.hash || !is_settled || has_exited_instance || runs_once
 }
