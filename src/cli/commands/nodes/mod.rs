@@ -12,7 +12,6 @@ pub(crate) mod doctor;
 pub(crate) mod enrol;
 pub(crate) mod keys;
 pub(crate) mod login;
-mod login_oidc;
 pub(crate) mod node;
 mod own_leave;
 pub(crate) mod rebalance;

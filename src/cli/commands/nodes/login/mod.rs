@@ -1,5 +1,7 @@
 //! `nodectl login`: exchanges a token or a sign-in for a client certificate, and saves it as a context.
 
+mod oidc;
+
 use super::enrol::{address, read_token};
 use crate::client::Client;
 use crate::client::login::{Contexts, DEFAULT, LOCAL};
@@ -53,7 +55,7 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
 
     let (credentials, mut addresses) = match args.token.filter(|_| !args.oidc) {
         Some(token) => with_token(&args.address, token, args.name).await?,
-        None => super::login_oidc::sign_in(&args.address, args.ca.as_deref(), args.no_open).await?,
+        None => oidc::sign_in(&args.address, args.ca.as_deref(), args.no_open).await?,
     };
 
     let mut seen = std::collections::BTreeSet::new();

@@ -82,7 +82,7 @@ pub(super) async fn sign_in(
     // The servers may advertise private addresses, while any node behind the dashboard's name relays to them.
     let port =
         reply.addresses.first().and_then(|address| address.parse::<SocketAddr>().ok()).map(|it| it.port());
-    let public = port.and_then(|port| super::enrol::address(&format!("{}:{port}", dashboard.host)).ok());
+    let public = port.and_then(|port| super::address(&format!("{}:{port}", dashboard.host)).ok());
     Ok((credentials, public.iter().map(SocketAddr::to_string).chain(reply.addresses).collect()))
 }
 
