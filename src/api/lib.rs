@@ -152,6 +152,7 @@ struct Api {
     audit: public::audit::Recorder,
     /// Limits concurrent join and login requests from unauthenticated clients.
     unauthenticated: Arc<Semaphore>,
+    issuer_keys: oidc::issuer::RecentKeys,
     /// Cancelled when the server stops: watches end then, so that they don't hold it up.
     stopping: CancellationToken,
     /// `store` is a private copy, and a handler must have no effect outside it; see `public::dry_runs`.
@@ -250,6 +251,7 @@ pub fn server_routes(
         restarter,
         push_gate: Arc::default(),
         unauthenticated: public::cluster::members::unauthenticated_limit(),
+        issuer_keys: oidc::issuer::RecentKeys::default(),
         stopping,
         is_dry_run: false,
     };

@@ -74,6 +74,7 @@ pub enum Verb {
     /// Log in to a cluster from this machine
     #[command(after_help = "Examples:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…\n  \
         nodectl login nodectl.example.com --oidc\n  \
+        nodectl login 10.0.0.1 --trust trust-…\n  \
         nodectl login eu.example.com --token nodectl1-operator-… --context eu --tenant billing")]
     Login(LoginArguments),
     /// Back up the cluster and its data, and restore volumes

@@ -33,7 +33,7 @@ pub use tls::RENEWABLE;
 pub use tls::{
     Expect, Peer, Pinned, Rotating, client_config, joining_config, peer_of, reason, server_config,
 };
-pub use token::{Kind, Token, hash_of_secret};
+pub use token::{Kind, Token, TrustName, hash_of_secret};
 pub use web::WebIssuer;
 pub use wrapping::{KeyCommands, KeyringKey, Wrapping};
 

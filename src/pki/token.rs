@@ -81,6 +81,48 @@ impl Token {
     }
 }
 
+/// The public name of a trust, `trust-ID-PIN`: a token without its secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TrustName {
+    /// As [`Token::id`].
+    pub id: String,
+    /// As [`Token::pin`].
+    pub pin: [u8; 32],
+}
+
+impl TrustName {
+    /// The name of the trust `id` in the cluster with this CA.
+    ///
+    /// # Errors
+    /// The certificate is malformed.
+    pub fn new(id: &str, authority: &CertificateDer<'_>) -> Result<Self, Error> {
+        Ok(Self { id: id.to_owned(), pin: pin_of(authority)? })
+    }
+}
+
+impl fmt::Display for TrustName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "trust-{}-{}", self.id, lower(&BASE32_NOPAD, &self.pin))
+    }
+}
+
+impl FromStr for TrustName {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let parse = || {
+            let (id, pin) = text.trim().strip_prefix("trust-")?.split_once('-')?;
+            let pin = BASE32_NOPAD.decode(pin.to_ascii_uppercase().as_bytes()).ok()?;
+            Some(Self { id: id.to_ascii_lowercase(), pin: pin.try_into().ok()? })
+        };
+        parse().ok_or_else(|| {
+            Error::refused(
+                "invalid name of a trust: copy the whole name that `nodectl user trust ls` prints".to_owned(),
+            )
+        })
+    }
+}
+
 /// Hashes a token secret for storage. It is long and random, so a fast hash is enough.
 pub fn hash_of_secret(secret: &[u8]) -> [u8; 32] {
     *blake3::Hasher::new_derive_key("nodectl 2026 token secret").update(secret).finalize().as_bytes()

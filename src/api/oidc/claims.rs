@@ -1,9 +1,11 @@
 //! Verifies an ID token (OpenID Connect Core 1.0, section 3.1.3.7), and reads a profile from its claims.
 
 use super::Error;
+use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation};
 use nodectl_model::sign_in::{Omissions, Profile, Provider};
+use nodectl_model::tenant::trust::Trust;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -14,10 +16,30 @@ const NAME_CHARACTERS_MAX: usize = 64;
 /// Servers and proxies keep every user's groups in memory.
 const GROUPS_BYTES_MAX: usize = 16 << 10;
 
+/// The issuer that a token must be from, and the audience that it must be for.
+#[derive(Clone, Copy)]
+struct Parties<'a> {
+    issuer: &'a str,
+    audience: &'a str,
+}
+
+impl<'a> Parties<'a> {
+    fn of(provider: &'a Provider) -> Self {
+        Self { issuer: &provider.issuer, audience: &provider.client_id }
+    }
+}
+
+/// Returns the claims of a CI job's token that one of `keys` signed for the trust's audience.
+pub(super) fn verify_job(token: &str, keys: &[Value], trust: &Trust) -> Result<Value, Error> {
+    let invalid = |problem: &str| Error::InvalidIdToken(problem.to_owned());
+    let parties = Parties { issuer: &trust.issuer, audience: &trust.audience };
+    decode(invalid, token, keys, parties, &["exp", "iss", "aud", "sub"])
+}
+
 /// Returns the claims of a token that one of `keys` signed for this client and attempt.
 pub(super) fn verify(token: &str, keys: &[Value], provider: &Provider, nonce: &str) -> Result<Value, Error> {
     let invalid = |problem: &str| Error::InvalidIdToken(problem.to_owned());
-    let claims = decode(invalid, token, keys, provider, &["exp", "iss", "aud", "sub"])?;
+    let claims = decode(invalid, token, keys, Parties::of(provider), &["exp", "iss", "aud", "sub"])?;
 
     let has_other_audiences = claims["aud"].as_array().is_some_and(|all| all.len() > 1);
     if (has_other_audiences || !claims["azp"].is_null()) && claims["azp"] != provider.client_id.as_str() {
@@ -36,7 +58,9 @@ pub(super) fn read_user_info(body: &[u8], keys: &[Value], provider: &Provider) -
     match serde_json::from_slice::<Value>(body) {
         Ok(claims) if claims["sub"].is_null() => Err(invalid("has no subject")),
         Ok(claims) => Ok(claims),
-        Err(_) => decode(invalid, String::from_utf8_lossy(body).trim(), keys, provider, &["sub"]),
+        Err(_) => {
+            decode(invalid, String::from_utf8_lossy(body).trim(), keys, Parties::of(provider), &["sub"])
+        }
     }
 }
 
@@ -45,7 +69,7 @@ fn decode(
     invalid: fn(&str) -> Error,
     token: &str,
     keys: &[Value],
-    provider: &Provider,
+    parties: Parties<'_>,
     required: &[&str],
 ) -> Result<Value, Error> {
     let header =
@@ -55,8 +79,8 @@ fn decode(
     }
 
     let mut validation = Validation::new(header.alg);
-    validation.set_issuer(&[&provider.issuer]);
-    validation.set_audience(&[&provider.client_id]);
+    validation.set_issuer(&[parties.issuer]);
+    validation.set_audience(&[parties.audience]);
     validation.set_required_spec_claims(required);
     validation.validate_nbf = true;
 
@@ -68,12 +92,21 @@ fn decode(
         let Some(key) = jwk.and_then(|jwk| DecodingKey::from_jwk(&jwk).ok()) else { continue };
 
         let decoded = jsonwebtoken::decode::<Value>(token, &key, &validation);
-        result = decoded.map(|data| data.claims).map_err(|error| invalid(&format!("was refused ({error})")));
+        result = decoded.map(|data| data.claims).map_err(|error| invalid(&explain(&error, parties)));
         if result.is_ok() {
             break;
         }
     }
     result
+}
+
+fn explain(error: &jsonwebtoken::errors::Error, parties: Parties<'_>) -> String {
+    match error.kind() {
+        ErrorKind::ExpiredSignature => "has expired, or the cluster's clock is wrong".to_owned(),
+        ErrorKind::InvalidAudience => format!("is not for the audience {}", parties.audience),
+        ErrorKind::InvalidIssuer => format!("is not from the issuer {}", parties.issuer),
+        _ => format!("was refused ({error})"),
+    }
 }
 
 /// Whether the provider's user info may say more than these claims. Okta's tokens have the address, but only its

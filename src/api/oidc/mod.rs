@@ -1,8 +1,10 @@
 //! The client's side of OpenID Connect: discovery, and the code flow with PKCE. `claims.rs` reads the result.
 //!
-//! The provider's keys are fetched for each sign-in, so a rotation needs no handling.
+//! The provider's keys are fetched for each sign-in, so a rotation needs no handling. `issuer.rs` verifies the ID
+//! tokens of CI jobs, which come without a flow.
 
 mod claims;
+pub(crate) mod issuer;
 
 use data_encoding::BASE64URL_NOPAD;
 use nodectl_base::outbound::{self, tls};
@@ -19,7 +21,7 @@ pub(crate) const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 const TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("could not reach the identity provider at {url}: {cause}")]
     Unreachable { url: String, cause: String },
@@ -129,21 +131,14 @@ impl Client {
     pub async fn discover(provider: Provider) -> Result<Self, Error> {
         let base = provider.issuer.trim_end_matches('/');
         let url = secure_url(&format!("{base}{DISCOVERY_PATH}")).map_err(Error::Invalid)?;
-        let mut builder = outbound::http_client()
-            .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
-            // A redirect could take the client secret elsewhere.
-            .redirect(reqwest::redirect::Policy::none())
-            .timeout(TIMEOUT)
-            .tls_backend_preconfigured(tls::client_config(&provider.ca_pem));
+        let mut builder = http_client(&provider.ca_pem);
         if is_loopback(&url) {
             builder = builder.no_proxy();
         }
         let http = builder.build().map_err(|error| unreachable(url.as_str(), &error))?;
 
         let metadata: Metadata = fetch(http.get(url.clone()), url.as_str()).await?;
-        if metadata.issuer.trim_end_matches('/') != base {
-            return Err(Error::Invalid(format!("its issuer is {:?}, not {base:?}", metadata.issuer)));
-        }
+        check_issuer(&metadata.issuer, base)?;
         let endpoints = [&metadata.authorization_endpoint, &metadata.token_endpoint, &metadata.jwks_uri];
         for endpoint in endpoints.into_iter().chain(&metadata.userinfo_endpoint) {
             secure_url(endpoint).map_err(Error::Invalid)?;
@@ -248,16 +243,47 @@ impl Client {
     }
 }
 
+fn http_client(ca_pem: &str) -> reqwest::ClientBuilder {
+    outbound::http_client()
+        .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
+        // A redirect could take the client secret elsewhere, or lead to an address that was not checked.
+        .redirect(reqwest::redirect::Policy::none())
+        .timeout(TIMEOUT)
+        .tls_backend_preconfigured(tls::client_config(ca_pem))
+}
+
+/// A discovery document must be that of the issuer at whose URL it was found.
+fn check_issuer(named: &str, base: &str) -> Result<(), Error> {
+    if named.trim_end_matches('/') != base {
+        return Err(Error::Invalid(format!("its issuer is {named:?}, not {base:?}")));
+    }
+    Ok(())
+}
+
+/// Parses the URL of an issuer, as a user wrote it.
+pub(crate) fn issuer_url(text: &str) -> Result<Url, String> {
+    let url = secure_url(text).map_err(|problem| format!("the issuer {problem}"))?;
+    if url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() {
+        return Err("the issuer must be a URL without a user, a query or a fragment".into());
+    }
+    Ok(url)
+}
+
 /// Parses a URL that is safe to send a secret to.
-pub(crate) fn secure_url(text: &str) -> Result<Url, String> {
+fn secure_url(text: &str) -> Result<Url, String> {
     let is_secure = |url: &Url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url));
     let url = Url::parse(text).ok().filter(is_secure);
     url.ok_or_else(|| format!("{text:?} is not an https:// URL"))
 }
 
 fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let (host, _) = host_and_port(url);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+fn host_and_port(url: &Url) -> (String, u16) {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    (host.to_owned(), url.port_or_known_default().unwrap_or_default())
 }
 
 fn form(fields: &[(&str, &str)]) -> String {
@@ -294,7 +320,7 @@ async fn fetch_bytes(request: RequestBuilder, url: &str) -> Result<Vec<u8>, Erro
 fn unreachable(url: &str, error: &(dyn std::error::Error + 'static)) -> Error {
     let cause = match nodectl_base::errors::root_cause(error) {
         cause if tls::is_untrusted(&cause) => {
-            "its certificate is not trusted: name its CA with `nodectl user oidc set --ca FILE`".to_owned()
+            "its certificate is not trusted: name its CA with --ca FILE".to_owned()
         }
         cause => cause,
     };

@@ -116,10 +116,7 @@ fn changed(old: &Provider, request: v1::SetProviderRequest) -> Result<Provider, 
     if new.issuer.is_empty() || new.client_id.is_empty() {
         return Err("a provider needs --issuer and --client-id".into());
     }
-    let url = oidc::secure_url(&new.issuer).map_err(|problem| format!("the issuer {problem}"))?;
-    if url.query().is_some() || url.fragment().is_some() || !url.username().is_empty() {
-        return Err("the issuer must be a URL without a user, a query or a fragment".into());
-    }
+    oidc::issuer_url(&new.issuer)?;
 
     if !new.ca_pem.is_empty() {
         new.ca_pem = nodectl_pki::public::certificates_only(new.ca_pem.as_bytes())

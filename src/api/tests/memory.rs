@@ -100,8 +100,9 @@ impl Store for Memory {
             return Err(StoreError::Failed("the disk is full".into()));
         }
         let command = Command::new(Timestamp::default(), by, action);
-        let command = holds::admit(&self.view().state, command)?;
-        Ok(audit::with_entry(command, |command| async { self.apply_command(command) }).await?)
+        let state = self.view().state;
+        let command = holds::admit(&state, command)?;
+        Ok(audit::with_entry(&state, command, |command| async { self.apply_command(command) }).await?)
     }
     fn view(&self) -> View {
         self.lagging.lock().expect("sound").clone().unwrap_or_else(|| self.view.borrow().clone())

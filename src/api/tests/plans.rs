@@ -155,6 +155,7 @@ fn add_owner(world: &World, name: &str, tenant: &str) {
         ended_sessions: Vec::new(),
         is_personal: false,
         ends_logins: false,
+        trust: None,
     }));
     world.propose(Action::Login {
         token: "t0ken".into(),

@@ -138,6 +138,18 @@ pub struct Token {
     /// Omitted if its logins do not expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub login_lifetime_ms: Option<u64>,
+    pub is_invitation: bool,
+    /// Omitted for a token with a secret.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trust: Option<Trust>,
+}
+
+#[derive(Serialize)]
+pub struct Trust {
+    pub issuer: String,
+    pub audience: String,
+    pub claims: std::collections::BTreeMap<String, String>,
+    pub login_command: String,
 }
 
 impl Token {
@@ -146,6 +158,13 @@ impl Token {
         Self {
             grants: token.grants().map(super::Grant::new).collect(),
             kind: token_kind(token.kind),
+            is_invitation: token.is_invitation(),
+            trust: token.trust.map(|trust| Trust {
+                issuer: trust.issuer,
+                audience: trust.audience,
+                claims: trust.claims,
+                login_command: view.login_command.clone(),
+            }),
             id: token.id,
             created_at: units::rfc3339(token.created_at_ms),
             created_by: token.created_by,

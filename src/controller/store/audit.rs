@@ -1,6 +1,7 @@
 //! Puts a call's audit entry into the command that the call proposes, so that a change and its
 //! entry are one log entry.
 
+use nodectl_model::ClusterState;
 use nodectl_model::audit::{AuditBatch, AuditEntry};
 use nodectl_model::command::{Action, Command};
 use nodectl_model::tenant::change::TenantChange;
@@ -26,14 +27,19 @@ pub async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Output, Opti
 }
 
 /// Calls `propose` with `command`, which carries the current call's entry and request id until they are stored.
-pub async fn with_entry<T, E, F>(command: Command, propose: impl FnOnce(Command) -> F) -> Result<T, E>
+/// `state` is the one that the command is meant for.
+pub async fn with_entry<T, E, F>(
+    state: &ClusterState,
+    command: Command,
+    propose: impl FnOnce(Command) -> F,
+) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {
     let pending = PENDING.try_with(Arc::clone).ok().filter(|pending| {
         pending.stored.get().is_none() && !is_preparation(&pending.entry.method, &command.action)
     });
-    let entry = pending.as_ref().map(|pending| with_target(pending.entry.clone(), &command.action));
+    let entry = pending.as_ref().map(|pending| with_target(pending.entry.clone(), state, &command.action));
     let audit = entry.clone().map(|entry| AuditBatch { entries: vec![entry] });
 
     let reply = super::request::with_key(Command { audit, ..command }, propose).await?;
@@ -44,10 +50,17 @@ where
 }
 
 /// Adds a target that the request does not name, because the handler has created or resolved it.
-fn with_target(mut entry: AuditEntry, action: &Action) -> AuditEntry {
+fn with_target(mut entry: AuditEntry, state: &ClusterState, action: &Action) -> AuditEntry {
     match action {
         Action::CreateToken(token) => entry.target.clone_from(&token.id),
-        Action::Login { operator: id, .. } | Action::ChangeTenant(TenantChange::Join { user: id, .. }) => {
+        Action::Login { operator, token, name, .. } => {
+            entry.target = format!("login {:08x}", operator >> 96);
+            // A CI job gets its name from its ID token.
+            if state.tokens.get(token).is_some_and(|token| token.trust.is_some()) {
+                entry.user.clone_from(name);
+            }
+        }
+        Action::ChangeTenant(TenantChange::Join { user: id, .. }) => {
             entry.target = format!("login {:08x}", id >> 96);
         }
         Action::Record { notices, .. } if entry.method.starts_with("Alerts/") => {

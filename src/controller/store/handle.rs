@@ -19,8 +19,9 @@ impl Store for Handle {
     async fn propose(&self, by: &str, action: Action) -> Result<Reply, StoreError> {
         let is_leaderless = |error: &ProposeError| matches!(error, ProposeError::NoLeader { .. });
         let command = Command::new(Handle::now(self), by, action);
-        let command = holds::admit(&Handle::shared_view(self).state, command)?;
-        let proposed = audit::with_entry(command, |command| async move {
+        let view = Handle::shared_view(self);
+        let command = holds::admit(&view.state, command)?;
+        let proposed = audit::with_entry(&view.state, command, |command| async move {
             Ok(self.propose_command(command).await?.into_result()?)
         });
         let proposed = unless_lost(self, proposed, is_leaderless).await;

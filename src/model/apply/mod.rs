@@ -112,6 +112,7 @@ impl ClusterState {
             self.keep_fallbacks_of_lost_volumes(&mut effects);
             self.protect_last_copies(&mut effects);
             self.review_kept_secrets(&mut effects);
+            self.end_orphaned_trusts(&mut effects);
         }
 
         let mut outcome =

@@ -44,6 +44,16 @@ pub fn is_private_endpoint(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok_and(|address| is_private(address.ip()))
 }
 
+/// The server in a printed command, from a list of endpoints. Its user may be inside or outside the servers' private
+/// network, so a private one is followed by a public one.
+pub fn first_and_public(addresses: &[String]) -> Option<String> {
+    let first = addresses.first()?;
+    Some(match addresses.iter().find(|address| !is_private_endpoint(address)) {
+        Some(public) if public != first => format!("{first},{public}"),
+        _ => first.clone(),
+    })
+}
+
 impl Node {
     /// See [`public_ips`].
     pub fn public_ips(&self) -> Vec<IpAddr> {

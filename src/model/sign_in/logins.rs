@@ -292,6 +292,7 @@ mod tests {
             ended_sessions: Vec::new(),
             is_personal: false,
             ends_logins: false,
+            trust: None,
             more_grants: Vec::new(),
         };
         assert!(apply(state, Action::CreateToken(token)));

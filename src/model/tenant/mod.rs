@@ -17,6 +17,7 @@ pub mod reservation;
 pub mod rights;
 pub mod self_service;
 mod tasks;
+pub mod trust;
 mod users;
 pub(crate) mod volumes;
 

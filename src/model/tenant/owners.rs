@@ -43,6 +43,7 @@ impl ClusterState {
         for token in self.tokens.values() {
             let is_usable = token.kind == TokenKind::Operator
                 && token.uses_left.is_none()
+                && token.trust.is_none()
                 && token.expires_at.is_none_or(|at| now < at);
             if let Some(grant) = token.grant.as_ref().filter(|grant| is_usable && grant.role == Role::Owner) {
                 owners.push((&grant.tenant, Durability::Token, !revoked.contains(&token.id)));
@@ -117,6 +118,7 @@ mod tests {
             ended_sessions: Vec::new(),
             is_personal: false,
             ends_logins: false,
+            trust: None,
             more_grants: Vec::new(),
         };
         assert!(apply(state, Action::CreateToken(token)));

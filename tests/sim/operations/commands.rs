@@ -223,6 +223,7 @@ fn housekeeping(state: &ClusterState, node: NodeId) -> Vec<Action> {
         ended_sessions: Vec::new(),
         is_personal: false,
         ends_logins: false,
+        trust: None,
         more_grants: Vec::new(),
     };
     let image = ImageRecord {

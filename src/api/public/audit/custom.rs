@@ -87,6 +87,7 @@ pub(super) fn complete(
         }
         "Tasks/Start" => of_task(decode::<v1::TaskInput>(message)?.start.unwrap_or_default()),
         "Tenants/Join" => redeeming(&decode::<TokenId>(message)?.id, state),
+        "Tokens/AddTrust" => of_new_trust(declared, decode(message)?),
         "Tokens/Create" => of_new_token(decode(message)?),
         "Tokens/Revoke" => {
             // The request may contain the whole token, or part of it.
@@ -231,14 +232,24 @@ fn of_new_token(request: v1::CreateTokenRequest) -> Subject {
         Some(grant) => {
             let lifetime = request.login_lifetime_s.map(|seconds| format!("logins expire after {seconds}s"));
             let subject = subject.with(&enum_word(grant.role().as_str_name())).with_all(lifetime);
-            let subject = subject.with_all(request.more_grants.iter().map(|it| {
-                format!("{}:{}", enum_word(it.role().as_str_name()), it.app.as_deref().unwrap_or("*"))
-            }));
+            let subject = subject.with_all(request.more_grants.iter().map(role_and_app));
             Subject { tenant: grant.tenant, app: grant.app.unwrap_or_default(), ..subject }
         }
         None if request.is_administrator => subject.with("administrator").or_cluster(),
         None => subject.or_cluster(),
     }
+}
+
+fn of_new_trust(declared: Subject, request: v1::AddTrustRequest) -> Subject {
+    let tenant = request.grants.first().map(|grant| grant.tenant.clone()).unwrap_or_default();
+    Subject { tenant, defaults_to_cluster: request.is_administrator, ..declared }
+        .with(flag("administrator", request.is_administrator))
+        .with_all(request.grants.iter().map(role_and_app))
+        .with_all(request.claims.iter().map(|(name, value)| format!("{name}={value}")))
+}
+
+fn role_and_app(grant: &v1::Grant) -> String {
+    format!("{}:{}", enum_word(grant.role().as_str_name()), grant.app.as_deref().unwrap_or("*"))
 }
 
 fn of_ssh_keys(request: v1::AddSshKeysRequest) -> Subject {

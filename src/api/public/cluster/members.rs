@@ -187,9 +187,15 @@ impl Api {
     }
 
     async fn log_in(&self, message: v1::LoginRequest) -> Result<v1::LoginReply, Fault> {
+        let (secret_hash, name) = if message.id_token.is_empty() {
+            (hash_of_secret(&message.secret), message.name)
+        } else {
+            let job = Box::pin(self.verify_job(&message.token_id, &message.id_token)).await?;
+            (job.secret_hash, job.name)
+        };
+
         let _permit = self.unauthenticated.acquire().await.expect("never closed");
         let gate = self.gatekeeper()?;
-        let secret_hash = hash_of_secret(&message.secret);
         self.check_token(&message.token_id, &secret_hash).await?;
 
         let operator = clock::random_u128();
@@ -202,7 +208,7 @@ impl Api {
             .issue(&message.certificate_request, identity, self.store.now(), gate.operator_life)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
 
-        let name: String = message.name.chars().filter(|c| !c.is_control()).take(64).collect();
+        let name: String = name.chars().filter(|c| !c.is_control()).take(64).collect();
         let name = if name.is_empty() { "operator".to_owned() } else { name };
         let action = Action::Login { token: message.token_id, secret_hash, operator, name: name.clone() };
         self.store.propose(&name, action).await?;

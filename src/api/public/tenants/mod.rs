@@ -1,4 +1,4 @@
-//! Manages tenants and quotas. Users and tokens have their own files.
+//! Manages tenants and quotas. Users, tokens and trusts have their own files.
 
 mod departures;
 mod last_owner;
@@ -6,13 +6,14 @@ pub(crate) mod quota;
 mod removal;
 pub(crate) mod self_service;
 mod tokens;
+mod trusts;
 mod users;
 
 use crate::auth;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
-use nodectl_model::ids::TenantName;
+use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Grant, Rights};
 use nodectl_proto::v1;
@@ -126,6 +127,14 @@ fn addressed_tenant(field: &str) -> Result<Option<TenantName>, Fault> {
 /// Outside a call there are no rights.
 fn caller_rights() -> Rights {
     auth::current().map_or(Rights::Member(Vec::new()), |call| call.rights.clone())
+}
+
+/// A role may be for an app that is yet to be deployed, but more often the name is mistyped.
+fn missing_app_warnings(state: &ClusterState, grants: &[Grant]) -> Vec<String> {
+    let keys =
+        grants.iter().filter_map(|it| Some(AppKey { tenant: it.tenant.clone(), app: it.app.clone()? }));
+    let missing = keys.filter(|key| state.app(key).is_none());
+    missing.map(|key| format!("there is no app {key} yet; the role applies once there is")).collect()
 }
 
 pub(crate) fn parse_name(name: &str) -> Result<TenantName, Fault> {

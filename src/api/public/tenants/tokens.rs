@@ -1,6 +1,6 @@
 //! Creates, lists and revokes tokens. Owners manage those of their tenant, and administrators all.
 
-use super::{addressed_tenant, caller_rights};
+use super::{addressed_tenant, caller_rights, missing_app_warnings};
 use crate::auth::{self, Credential};
 use crate::public::cluster::members::servers;
 use crate::{Api, Fault};
@@ -34,6 +34,13 @@ impl v1::tokens_server::Tokens for Api {
         Ok(Response::new(self.make_token(request.into_inner()).await?))
     }
 
+    async fn add_trust(
+        &self,
+        request: Request<v1::AddTrustRequest>,
+    ) -> Result<Response<v1::AddTrustReply>, Status> {
+        Ok(Response::new(Box::pin(self.make_trust(request.into_inner())).await?))
+    }
+
     async fn list(
         &self,
         _request: Request<v1::ListTokensRequest>,
@@ -42,7 +49,7 @@ impl v1::tokens_server::Tokens for Api {
         let state = self.view(false).await?.state;
         let token_tenant = |token: &Record| token.grant.as_ref().map(|grant| grant.tenant.clone());
         let visible = state.tokens.values().filter(|token| tenant.is_none() || token_tenant(token) == tenant);
-        let tokens = visible.map(|token| token_view(&state, token)).collect();
+        let tokens = visible.map(|token| self.token_view(&state, token)).collect();
         Ok(Response::new(v1::ListTokensReply { tokens }))
     }
 
@@ -131,6 +138,7 @@ impl Api {
             is_personal: message.is_personal && !state.is_below_floor(),
             ends_logins: ends_logins && has_level_9,
             ended_sessions: Vec::new(),
+            trust: None,
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
 
@@ -152,11 +160,33 @@ impl Api {
             record: made,
             addresses,
             link: link.unwrap_or_default(),
+            warnings: missing_app_warnings(&state, &record.grants()),
         })
     }
 
+    pub(super) fn token_view(&self, state: &ClusterState, token: &Record) -> v1::TokenView {
+        let mut users: Vec<_> =
+            state.operators.values().filter(|user| user.depends_on_token(&token.id)).collect();
+        users.sort_by_key(|user| user.created_at);
+
+        let operators = users.into_iter().map(|user| {
+            // The user's other tokens and memberships may belong to other tenants.
+            let mut view = v1::Operator { token_id: token.id.clone(), ..(&**user).into() };
+            (view.external, view.ended_sessions, view.sponsor, view.key) = (None, Vec::new(), None, None);
+            if let Some(memberships) = &mut view.memberships {
+                memberships.items.retain(|membership| membership.token_id == token.id);
+            }
+            view
+        });
+        v1::TokenView {
+            token: Some(without_hash(token)),
+            operators: operators.collect(),
+            login_command: self.trust_login_command(state, token).unwrap_or_default(),
+        }
+    }
+
     /// The further grants of a new token, in the tenant of its `first`, which the caller owns.
-    fn resolve_more_grants(
+    pub(super) fn resolve_more_grants(
         &self,
         first: Option<&Grant>,
         requested: Vec<v1::Grant>,
@@ -183,7 +213,7 @@ impl Api {
 }
 
 /// The grant of a new token. `None` is the whole cluster, which the kind or `is_administrator` must ask for.
-fn resolve_grant(
+pub(super) fn resolve_grant(
     kind: TokenKind,
     requested: Option<v1::Grant>,
     is_administrator: bool,
@@ -250,7 +280,7 @@ fn check_administrator_token(kind: TokenKind, has_grant: bool) -> Result<(), Fau
 }
 
 /// The account that logins with a member's new token belong to. `None` for an administrator.
-fn caller_account(state: &ClusterState) -> Option<Account> {
+pub(super) fn caller_account(state: &ClusterState) -> Option<Account> {
     let call = auth::current().filter(|call| call.rights != Rights::Administrator)?;
     let account = match &call.credential {
         Credential::Login(id) => state.operators.get(id).map(|user| user.account()),
@@ -288,23 +318,6 @@ fn login_lifetime(kind: TokenKind, seconds: Option<u64>) -> Result<Option<Durati
         Some(seconds) => return Ok(Some(Duration::from_secs(seconds))),
     };
     Err(Fault::Invalid(problem.into()))
-}
-
-fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {
-    let mut users: Vec<_> =
-        state.operators.values().filter(|user| user.depends_on_token(&token.id)).collect();
-    users.sort_by_key(|user| user.created_at);
-
-    let operators = users.into_iter().map(|user| {
-        // The user's other tokens and memberships may belong to other tenants.
-        let mut view = v1::Operator { token_id: token.id.clone(), ..(&**user).into() };
-        (view.external, view.ended_sessions, view.sponsor, view.key) = (None, Vec::new(), None, None);
-        if let Some(memberships) = &mut view.memberships {
-            memberships.items.retain(|membership| membership.token_id == token.id);
-        }
-        view
-    });
-    v1::TokenView { token: Some(without_hash(token)), operators: operators.collect() }
 }
 
 fn without_hash(record: &Record) -> v1::Token {

@@ -1,11 +1,11 @@
 //! Lists and removes users, changes their roles, and accepts invitations.
 
-use super::{addressed_tenant, caller_rights};
+use super::{addressed_tenant, caller_rights, missing_app_warnings};
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::members::Operator;
-use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::ids::{AppName, TenantName};
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Grant, Membership, Rights};
 use nodectl_pki::hash_of_secret;
@@ -89,13 +89,13 @@ impl Api {
         let state = self.view(false).await?.state;
         let user = find_user(users_of(&state, tenant.as_ref()), &request.user)?;
         let (tenant, app) = choose_grant(user, tenant.as_ref(), &request.app, request.is_tenant_role)?;
-        let named = app.clone().map(|app| AppKey { tenant: tenant.clone(), app });
-        let missing = named.filter(|key| !request.app.is_empty() && state.app(key).is_none());
+        let granted = Grant { tenant: tenant.clone(), role, app: app.clone() };
         let change = TenantChange::SetGrant { user: user.id, tenant: tenant.clone(), app, role: Some(role) };
         let (departure, mut warnings, after) =
             self.depart(&state, user, change, &request.keep_tokens, request.force).await?;
-        warnings
-            .extend(missing.map(|key| format!("there is no app {key} yet; the role applies once there is")));
+        if !request.app.is_empty() {
+            warnings.extend(missing_app_warnings(&state, &[granted]));
+        }
 
         let changed = user_view(after.operators.get(&user.id).map_or(user, |user| &**user), Some(&tenant));
         Ok(v1::SetRoleReply { user: Some(changed), warnings, departure: Some(departure) })

@@ -16,6 +16,7 @@ mod sensitive;
 mod staging;
 pub(super) mod table;
 mod tokens;
+mod trusts;
 
 use super::access::{World, world};
 use nodectl_base::clock;
@@ -124,6 +125,7 @@ impl World {
             ended_sessions: Vec::new(),
             is_personal: false,
             ends_logins: false,
+            trust: None,
             more_grants,
             used: 0,
             grant,

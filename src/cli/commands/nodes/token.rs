@@ -8,7 +8,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::views;
 use clap::{Args, Subcommand};
-use nodectl_model::cluster::addresses::is_private_endpoint;
+use nodectl_model::cluster::addresses::first_and_public;
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1;
 use std::time::Duration;
@@ -64,7 +64,7 @@ pub enum TokenRole {
 }
 
 impl TokenRole {
-    fn in_tenant(self) -> Option<RoleArgument> {
+    pub fn in_tenant(self) -> Option<RoleArgument> {
         match self {
             Self::Viewer => Some(RoleArgument::Viewer),
             Self::Deployer => Some(RoleArgument::Deployer),
@@ -169,7 +169,7 @@ pub async fn issue(client: &Client, message: v1::CreateTokenRequest) -> anyhow::
 }
 
 /// Returns the server's warnings.
-async fn send_revocation(client: &Client, id: String, force: bool) -> anyhow::Result<Vec<String>> {
+pub async fn send_revocation(client: &Client, id: String, force: bool) -> anyhow::Result<Vec<String>> {
     let message = v1::RevokeTokenRequest { id, force };
     Ok(client.tokens().await?.revoke(request(message)).await.map_err(from_status)?.into_inner().warnings)
 }
@@ -183,19 +183,17 @@ fn login_lifetime(token: &v1::Token) -> String {
     lifetime.map(|lifetime| format!(", logins last {lifetime}")).unwrap_or_default()
 }
 
-/// The server's address in the command that uses a token. Its user may be inside or outside the servers'
-/// private network, so a private address is followed by a public one.
+/// The server's address in the command that uses a token.
 pub(super) fn server_argument(reply: &v1::CreateTokenReply) -> String {
-    let Some(first) = reply.addresses.first() else { return "ADDR".into() };
-    let kind = reply.record.as_ref().map(v1::Token::kind);
-    let takes_list = !matches!(kind, Some(v1::TokenKind::Push | v1::TokenKind::Metrics));
-    match reply.addresses.iter().find(|address| !is_private_endpoint(address)) {
-        Some(public) if takes_list && public != first => format!("{first},{public}"),
-        _ => first.clone(),
-    }
+    let argument = match reply.record.as_ref().map(v1::Token::kind) {
+        Some(v1::TokenKind::Push | v1::TokenKind::Metrics) => reply.addresses.first().cloned(),
+        _ => first_and_public(&reply.addresses),
+    };
+    argument.unwrap_or_else(|| "ADDR".into())
 }
 
 pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
+    confirm::warn(&reply.warnings);
     let address = server_argument(&reply);
     let record = reply.record.unwrap_or_default();
     if out.is_json() {
@@ -288,9 +286,14 @@ async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
             .grant
             .as_ref()
             .map(|_| format!("{}{}", views::Grant::list(token.grants()), login_lifetime(&token)));
+        let kind = match &token.trust {
+            Some(_) => "trust",
+            None if token.is_invitation() => "invitation",
+            None => views::token_kind(token.kind),
+        };
         table.row(vec![
             Cell::toned(token.id, Tone::Bold),
-            views::token_kind(token.kind).into(),
+            kind.into(),
             role.unwrap_or_default().into(),
             expiry(token.expires_at_ms),
             token.uses_left.map_or("any".to_owned(), |uses| uses.to_string()).into(),
@@ -333,6 +336,11 @@ async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
     let old = known.tokens.into_iter().filter_map(|view| view.token).find(|token| token.id == id);
     let old =
         old.ok_or_else(|| Failure::new(format!("token {id} not found: see `nodectl user token ls`")))?;
+    if old.trust.is_some() {
+        return Err(Failure::new(format!("{id} is a trust, which has no secret to rotate"))
+            .hint(format!("to end its logins, add another, and run `nodectl user trust rm {id}`"))
+            .into());
+    }
     if old.kind() == v1::TokenKind::Push && old.grant.is_none() {
         let hint = format!(
             "make one for each tenant with `nodectl --tenant TENANT user token add --kind push --role deployer`, then run \

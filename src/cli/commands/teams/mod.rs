@@ -10,4 +10,5 @@ pub(crate) mod oidc;
 pub(crate) mod priority;
 pub(crate) mod self_service;
 pub(crate) mod tenant;
+pub(crate) mod trust;
 pub(crate) mod user;

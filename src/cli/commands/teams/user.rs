@@ -27,6 +27,9 @@ pub enum UserVerb {
     /// Manage join, login and metrics tokens
     #[command(subcommand)]
     Token(crate::commands::nodes::token::TokenVerb),
+    /// Let CI jobs log in with their own ID tokens, and no stored secret
+    #[command(subcommand)]
+    Trust(Box<super::trust::TrustVerb>),
     /// Set up sign-in through an OpenID Connect provider, and give its groups roles
     #[command(subcommand)]
     Oidc(Box<super::oidc::OidcVerb>),
@@ -102,6 +105,7 @@ pub async fn run(verb: UserVerb, client: Client) -> anyhow::Result<ExitCode> {
         UserVerb::Set(args) => set_role(args, &client).await?,
         UserVerb::Whoami(args) => whoami(args, &client).await?,
         UserVerb::Token(verb) => crate::commands::nodes::token::run(verb, client).await?,
+        UserVerb::Trust(verb) => super::trust::run(*verb, client).await?,
         UserVerb::Oidc(verb) => super::oidc::run(*verb, client).await?,
     }
     Ok(ExitCode::SUCCESS)

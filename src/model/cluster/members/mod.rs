@@ -13,6 +13,7 @@ use crate::sign_in::External;
 use crate::state::ClusterState;
 use crate::tenant::rights::{Grant, Membership};
 use crate::tenant::self_service::Account;
+use crate::tenant::trust::Trust;
 use crate::time::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +80,8 @@ pub struct Token {
     pub is_personal: bool,
     /// Its logins end at `expires_at`, unless it has a `login_lifetime`.
     pub ends_logins: bool,
+    /// Set if ID tokens take the place of the secret, which nobody has then.
+    pub trust: Option<Arc<Trust>>,
 }
 
 impl Token {
@@ -97,6 +100,9 @@ impl Token {
     /// The end of a login that is made at `now`. `None` if it lasts.
     fn login_end(&self, now: Timestamp) -> Option<Timestamp> {
         match self.login_lifetime {
+            Some(lifetime) if self.trust.is_some() => {
+                self.expires_at.into_iter().chain([now.saturating_add(lifetime)]).min()
+            }
             Some(lifetime) => Some(now.saturating_add(lifetime)),
             None if self.ends_logins => self.expires_at,
             None => None,
@@ -400,13 +406,14 @@ impl ClusterState {
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
         self.end_expired_memberships();
 
-        // The only administrator's login lasts, so that the cluster always has one.
+        // The only administrator's login lasts, so that the cluster always has one. That of a CI job never does.
+        let is_trust = self.tokens.get(token).is_some_and(|token| token.trust.is_some());
         let is_lasting_administrator =
             |user: &Arc<Operator>| user.memberships.is_none() && user.expires_at.is_none();
         let mut expires_at = None;
         if memberships.is_none()
             && self.feature_level >= super::features::LEVEL_9
-            && self.operators.values().any(is_lasting_administrator)
+            && (is_trust || self.operators.values().any(is_lasting_administrator))
         {
             expires_at = self.tokens.get(token).and_then(|token| token.login_end(self.now));
         }

@@ -39,6 +39,7 @@ impl World {
             ended_sessions: Vec::new(),
             is_personal: false,
             ends_logins: false,
+            trust: None,
             more_grants: Vec::new(),
             used: 0,
             grant: None,
@@ -91,6 +92,25 @@ fn only_administrators_login_outlasts_its_token() {
         world.act(Action::Login { token: "short".into(), secret_hash: [1; 32], operator, name }).unwrap();
         assert_eq!(world.state.operators[&operator].expires_at, expires_at);
     }
+}
+
+#[test]
+fn login_of_a_trust_ends_with_it_even_if_it_is_the_only_administrators() {
+    let mut world = World::new();
+    world.state.feature_level = crate::cluster::features::LEVEL_9;
+    world.token(TokenKind::Operator, None);
+    let token = Token {
+        id: "trust".into(),
+        login_lifetime: Some(Duration::from_secs(3600)),
+        trust: Some(Default::default()),
+        ..Token::clone(&world.state.tokens["t"])
+    };
+    world.act(Action::CreateToken(token)).unwrap();
+
+    world
+        .act(Action::Login { token: "trust".into(), secret_hash: [1; 32], operator: 1, name: "ci".into() })
+        .unwrap();
+    assert_eq!(world.state.operators[&1].expires_at, Some(Timestamp::from_unix_ms(1_060_000)));
 }
 
 fn raft_id(reply: Reply) -> Option<u64> {

@@ -4,6 +4,8 @@ use crate::convert::{Error, Within, hex_u128, list, ms, timestamp};
 use crate::v1;
 use nodectl_model::cluster::members::{Operator, RequestedRole, Timing, Token, TokenKind};
 use nodectl_model::tenant::self_service::Account;
+use nodectl_model::tenant::trust::Trust;
+use std::sync::Arc;
 
 impl From<&Token> for v1::Token {
     fn from(token: &Token) -> Self {
@@ -24,6 +26,7 @@ impl From<&Token> for v1::Token {
             ended_sessions: token.ended_sessions.clone(),
             is_personal: token.is_personal,
             ends_logins: token.ends_logins,
+            trust: token.trust.as_deref().map(Into::into),
         }
     }
 }
@@ -48,7 +51,29 @@ impl TryFrom<v1::Token> for Token {
             ended_sessions: token.ended_sessions,
             is_personal: token.is_personal,
             ends_logins: token.ends_logins,
+            trust: token.trust.map(|trust| Arc::new(trust.into())),
         })
+    }
+}
+
+impl From<&Trust> for v1::Trust {
+    fn from(trust: &Trust) -> Self {
+        let Trust { issuer, audience, claims, ca_pem, is_issuer_exempt } = trust.clone();
+        Self { issuer, audience, claims, ca_pem, is_issuer_exempt }
+    }
+}
+
+impl From<v1::Trust> for Trust {
+    fn from(trust: v1::Trust) -> Self {
+        let v1::Trust { issuer, audience, claims, ca_pem, is_issuer_exempt } = trust;
+        Self { issuer, audience, claims, ca_pem, is_issuer_exempt }
+    }
+}
+
+impl v1::Trust {
+    /// Its claims, each as `NAME=VALUE`.
+    pub fn conditions(&self) -> Vec<String> {
+        self.claims.iter().map(|(name, value)| format!("{name}={value}")).collect()
     }
 }
 

@@ -59,6 +59,11 @@ impl v1::Token {
     pub fn grants(&self) -> impl Iterator<Item = &v1::Grant> {
         self.grant.iter().chain(&self.more_grants)
     }
+
+    /// Whether it admits other people, and not its creator's own computers or programs.
+    pub fn is_invitation(&self) -> bool {
+        self.kind() == v1::TokenKind::Operator && self.uses_left.is_some() && !self.is_personal
+    }
 }
 
 impl v1::UserView {

@@ -177,6 +177,7 @@ fn token() -> impl Strategy<Value = Token> {
             ended_sessions: Vec::new(),
             is_personal: false,
             ends_logins: false,
+            trust: None,
             more_grants: Vec::new(),
             used,
             grant: None,

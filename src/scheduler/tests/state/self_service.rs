@@ -34,6 +34,7 @@ fn token(id: &str, role: Role) -> Token {
         ended_sessions: Vec::new(),
         is_personal: false,
         ends_logins: false,
+        trust: None,
         more_grants: Vec::new(),
         used: 0,
         grant: Some(Grant { tenant: name("billing"), role, app: None }),

@@ -133,6 +133,7 @@ impl Cluster {
             ended_sessions: Vec::new(),
             is_personal: false,
             ends_logins: false,
+            trust: None,
             more_grants: Vec::new(),
             used: 0,
             grant: Some(Grant { tenant: name(tenant), role: Role::Viewer, app }),

@@ -1,5 +1,6 @@
-//! `nodectl login`: exchanges a token or a sign-in for a client certificate, and saves it as a context.
+//! `nodectl login`: exchanges a token, a sign-in or a CI job's ID token for a client certificate, and saves it as a context.
 
+mod id_token;
 mod oidc;
 
 use super::enrol::{address, read_token};
@@ -11,7 +12,7 @@ use crate::views;
 use anyhow::Context;
 use clap::Args;
 use nodectl_pki::mesh::dial_pinned;
-use nodectl_pki::{Credentials, Kind, Request};
+use nodectl_pki::{Credentials, Kind, Request, TrustName};
 use nodectl_proto::v1;
 use std::path::PathBuf;
 
@@ -25,7 +26,7 @@ pub struct LoginArguments {
         env = "NODECTL_TOKEN",
         hide_env_values = true,
         value_name = "TOKEN",
-        required_unless_present = "oidc"
+        required_unless_present_any = ["oidc", "trust"]
     )]
     pub token: Option<String>,
     /// Sign in at the cluster's identity provider, with a browser on this machine or another
@@ -37,6 +38,12 @@ pub struct LoginArguments {
     /// With --oidc: extra root certificates (PEM) for the dashboard's host
     #[arg(long, value_name = "FILE", requires = "oidc", value_hint = clap::ValueHint::FilePath)]
     ca: Option<PathBuf>,
+    /// Log a CI job in through a trust from `user trust add`, with its ID token: GitHub's, or $NODECTL_ID_TOKEN
+    #[arg(long, value_name = "TRUST", conflicts_with_all = ["oidc", "name"])]
+    trust: Option<String>,
+    /// With --trust: the audience of the token that GitHub Actions issues [default: the trust's name]
+    #[arg(long, value_name = "AUDIENCE", requires = "trust")]
+    audience: Option<String>,
     /// Your name as recorded in events [default: $USER]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
@@ -53,9 +60,10 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
             .into());
     }
 
-    let (credentials, mut addresses) = match args.token.filter(|_| !args.oidc) {
-        Some(token) => with_token(&args.address, token, args.name).await?,
-        None => oidc::sign_in(&args.address, args.ca.as_deref(), args.no_open).await?,
+    let (credentials, mut addresses) = match (args.trust, args.token) {
+        (Some(trust), _) => with_trust(&args.address, &trust, args.audience).await?,
+        (None, Some(token)) if !args.oidc => with_token(&args.address, token, args.name).await?,
+        (None, _) => oidc::sign_in(&args.address, args.ca.as_deref(), args.no_open).await?,
     };
 
     let mut seen = std::collections::BTreeSet::new();
@@ -96,20 +104,39 @@ pub(super) async fn with_token(
         .into());
     }
 
-    let address = address(server)?;
-    let request = Request::generate()?;
-    let (channel, pinned) = dial_pinned(&address.to_string(), token.pin).await.map_err(|error| {
-        Failure::new(error.to_string())
-            .hint("check the address, that the node is up, and that the token has not expired")
-    })?;
-
-    let name = name.unwrap_or_else(|| std::env::var("USER").unwrap_or_default());
     let message = v1::LoginRequest {
         token_id: token.id.clone(),
         secret: bytes::Bytes::copy_from_slice(token.secret()),
-        certificate_request: bytes::Bytes::copy_from_slice(request.der()),
-        name,
+        name: name.unwrap_or_else(|| std::env::var("USER").unwrap_or_default()),
+        ..Default::default()
     };
+    send(server, token.pin, message).await
+}
+
+async fn with_trust(
+    server: &str,
+    trust: &str,
+    audience: Option<String>,
+) -> anyhow::Result<(Credentials, Vec<String>)> {
+    let name = trust.parse::<TrustName>().map_err(|error| Failure::usage(error.to_string()))?;
+    let id_token = id_token::of_job(&audience.unwrap_or_else(|| name.to_string())).await?;
+    let message = v1::LoginRequest { token_id: name.id, id_token: id_token.into(), ..Default::default() };
+    send(server, name.pin, message).await
+}
+
+/// Sends the proof in `message` with a new key, once the server has shown the CA that `pin` names.
+async fn send(
+    server: &str,
+    pin: [u8; 32],
+    mut message: v1::LoginRequest,
+) -> anyhow::Result<(Credentials, Vec<String>)> {
+    let address = address(server)?;
+    let request = Request::generate()?;
+    message.certificate_request = bytes::Bytes::copy_from_slice(request.der());
+    let (channel, pinned) = dial_pinned(&address.to_string(), pin).await.map_err(|error| {
+        Failure::new(error.to_string())
+            .hint("check the address, that the node is up, and that the token has not expired")
+    })?;
 
     let mut client = v1::access_client::AccessClient::new(channel);
     let reply = client.login(message).await.map_err(crate::failure::from_status)?.into_inner();
