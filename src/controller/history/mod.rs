@@ -10,7 +10,7 @@
 //! `marks.rs` and `shared.rs` interpret their events, and `ranking.rs` orders those. `changes.rs` adds the
 //! changes of users, and `activity.rs` the samples of databases. `log_lines.rs` finds the new lines in an incident's logs,
 //! and `log_errors.rs` the errors that are an incident by themselves.
-//! Files are not synced: a power cut loses the last seconds.
+//! `totals.rs` adds up a tenant's use. Files are not synced: a power cut loses the last seconds.
 
 pub mod activity;
 mod baseline;
@@ -32,6 +32,7 @@ mod series;
 pub mod shared;
 #[cfg(test)]
 mod tests;
+pub mod totals;
 mod unrouted;
 
 pub use journal::Entry;

@@ -96,7 +96,7 @@ impl Api {
         Ok(gauges)
     }
 
-    async fn read_gauge(
+    pub(super) async fn read_gauge(
         &self,
         state: &ClusterState,
         query: Query,

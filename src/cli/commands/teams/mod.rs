@@ -10,5 +10,6 @@ pub(crate) mod oidc;
 pub(crate) mod priority;
 pub(crate) mod self_service;
 pub(crate) mod tenant;
+mod totals;
 pub(crate) mod trust;
 pub(crate) mod user;

@@ -7,7 +7,8 @@ use crate::client::{Client, request, request_within};
 use crate::commands::nodes::{enrol, token};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
-use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, units};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, plain, units};
+use crate::time::{self, At};
 use crate::views;
 use clap::{Args, Subcommand};
 use nodectl_model::finding::Finding;
@@ -25,7 +26,8 @@ pub enum TenantVerb {
     #[command(after_help = "Example:\n  nodectl tenant add billing --cpu 4 --memory 8GB --instances 20")]
     Add(TenantAddArguments),
     /// List tenants, with their usage and quotas
-    Ls(OutputOnly),
+    #[command(after_help = "Examples:\n  nodectl tenant ls\n  nodectl tenant ls --since 30d")]
+    Ls(ListTenantsArguments),
     /// Remove a tenant that has no apps or volumes, with its images, config, secrets, tokens and users
     ///
     /// Its trash and its backups stay until they expire, and `tenant add NAME --undelete` brings them back.
@@ -45,6 +47,15 @@ pub enum TenantVerb {
     Invite(InviteArguments),
     /// Add the roles of an invitation to your current login
     Join(JoinTenantArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct ListTenantsArguments {
+    /// Add up the CPU, memory, disk and requests that they have used from this time on: 30d, 12h, 2026-11-01
+    #[arg(long, value_name = "TIME", value_parser = time::parse_since, allow_hyphen_values = true)]
+    since: Option<At>,
+    #[command(flatten)]
+    output: OutputArguments,
 }
 
 #[derive(Args, Debug)]
@@ -169,8 +180,12 @@ async fn is_member(client: &Client) -> anyhow::Result<bool> {
     Ok(reply.is_ok_and(|reply| reply.into_inner().user.is_some_and(|user| !user.is_administrator)))
 }
 
-async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
+async fn list(args: ListTenantsArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    if let Some(since) = args.since {
+        return super::totals::show(since, &out, client).await;
+    }
+
     let tenants: Vec<_> = fetch(client, "").await?.iter().map(views::Tenant::new).collect();
     if out.is_json() { out.json(&views::TenantList { tenants }) } else { out.table(&table(&tenants)) }
 }
