@@ -1,6 +1,7 @@
 //! Puts a call's audit entry into the command that the call proposes, so that a change and its
 //! entry are one log entry.
 
+use super::changed_variables::with_variables;
 use nodectl_model::ClusterState;
 use nodectl_model::audit::{AuditBatch, AuditEntry};
 use nodectl_model::command::{Action, Command};
@@ -39,7 +40,10 @@ where
     let pending = PENDING.try_with(Arc::clone).ok().filter(|pending| {
         pending.stored.get().is_none() && !is_preparation(&pending.entry.method, &command.action)
     });
-    let entry = pending.as_ref().map(|pending| with_target(pending.entry.clone(), state, &command.action));
+    let entry = pending.as_ref().map(|pending| {
+        let entry = with_target(pending.entry.clone(), state, &command.action);
+        with_variables(entry, state, &command.action)
+    });
     let audit = entry.clone().map(|entry| AuditBatch { entries: vec![entry] });
 
     let reply = super::request::with_key(Command { audit, ..command }, propose).await?;

@@ -2,6 +2,7 @@
 //! `raft::Handle`; tests use an in-memory store with the same `ClusterState::apply`.
 
 pub mod audit;
+mod changed_variables;
 mod handle;
 pub mod holds;
 pub mod request;

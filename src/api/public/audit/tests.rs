@@ -151,14 +151,14 @@ fn a_deploy_is_recorded_under_the_app_of_its_environment() {
 async fn audit_entry_is_written_before_the_reply_and_amended_on_failure() {
     let world = World::new().await;
     world.deploy(MANIFEST).await.unwrap();
-    assert_eq!(lines(&world), ["Apps/Deploy shop shop Ok"]);
+    assert_eq!(lines(&world), ["Apps/Deploy shop shop set KEY Ok"]);
     world.apps().list(v1::ListAppsRequest::default()).await.unwrap();
     world.apps().stop(stop("nope")).await.unwrap_err();
     world.deploy(&format!("app = 'shop'\n{SECRET} = 1")).await.unwrap_err();
     wait_for_lines(
         &world,
         &[
-            "Apps/Deploy shop shop Ok",
+            "Apps/Deploy shop shop set KEY Ok",
             "Apps/Stop nope  Failed not found",
             "Apps/Deploy shop shop Failed invalid request",
         ],
@@ -188,7 +188,7 @@ async fn change_and_its_audit_entry_commit_as_one_command() {
     let before = world.store.state().index;
     world.apps().stop(stop("shop")).await.unwrap();
     assert_eq!(world.store.state().index, before + 1);
-    assert_eq!(lines(&world), ["Apps/Deploy shop shop Ok", "Apps/Stop shop  Ok"]);
+    assert_eq!(lines(&world), ["Apps/Deploy shop shop set KEY Ok", "Apps/Stop shop  Ok"]);
 }
 
 #[tokio::test]
@@ -198,9 +198,21 @@ async fn audit_entries_wait_for_a_leader() {
 
     world.store.is_leaderless.store(true, Relaxed);
     assert_eq!(world.apps().stop(stop("shop")).await.unwrap_err().code(), Code::Unavailable);
-    assert_eq!(lines(&world), ["Apps/Deploy shop shop Ok"]);
+    assert_eq!(lines(&world), ["Apps/Deploy shop shop set KEY Ok"]);
 
     world.store.is_leaderless.store(false, Relaxed);
-    let expected = ["Apps/Deploy shop shop Ok", "Apps/Stop shop  Unknown the cluster was unavailable"];
+    let expected =
+        ["Apps/Deploy shop shop set KEY Ok", "Apps/Stop shop  Unknown the cluster was unavailable"];
     wait_for_lines(&world, &expected).await;
+}
+
+#[tokio::test]
+async fn deploy_names_the_variables_that_its_manifest_changes() {
+    let world = World::new().await;
+    world.deployed("app = 'shop'\nenv = { KEPT = '1', MODE = 'a', OLD = '1' }\nprocess.web.port = 80").await;
+
+    let manifest =
+        "app = 'shop'\nenv = { KEPT = '1', MODE = 'b' }\nprocess.web = { port = 80, env.NEW = '1' }";
+    world.deploy(manifest).await.unwrap();
+    assert_eq!(lines(&world)[1], "Apps/Deploy shop shop set MODE NEW unset OLD Ok");
 }
