@@ -7,6 +7,7 @@ use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::addresses::is_private_endpoint;
 use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::cluster::members::{Token as Record, TokenKind};
 use nodectl_model::command::Action;
@@ -150,10 +151,7 @@ impl Api {
             _ => servers(&state).into_iter().flat_map(|server| server.addresses).collect(),
         };
 
-        // Browsers send a fragment to no server, so a link preview learns nothing and uses nothing up.
-        let dashboard = state.dashboard_address().filter(|_| kind == TokenKind::Operator);
-        let page = if record.uses_left.is_some() { "invite" } else { "login" };
-        let link = dashboard.map(|dashboard| dashboard.url(&format!("/ui/{page}#code={}", token.reveal())));
+        let link = browser_link(&state, &record, &token.reveal());
 
         Ok(v1::CreateTokenReply {
             token: token.reveal(),
@@ -210,6 +208,25 @@ impl Api {
         }
         Ok(grants)
     }
+}
+
+/// The page that logs a browser in with a new token.
+fn browser_link(state: &ClusterState, record: &Record, token: &str) -> Option<String> {
+    if record.kind != TokenKind::Operator {
+        return None;
+    }
+
+    // Browsers send a fragment to no server, so a link preview learns nothing and uses nothing up.
+    let page = if record.uses_left.is_some() { "invite" } else { "login" };
+    let path = format!("/ui/{page}#code={token}");
+    if let Some(dashboard) = state.dashboard_address() {
+        return Some(dashboard.url(&path));
+    }
+
+    // An invited user may have no terminal, and be outside the servers' network.
+    let addresses = state.login_addresses();
+    let address = addresses.iter().find(|address| !is_private_endpoint(address)).or(addresses.first())?;
+    record.is_invitation().then(|| format!("https://{address}{path}"))
 }
 
 /// The grant of a new token. `None` is the whole cluster, which the kind or `is_administrator` must ask for.
