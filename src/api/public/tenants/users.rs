@@ -70,8 +70,17 @@ impl Api {
         };
 
         let removed = user_view(&removed, tenant.as_ref());
-        let (departure, mut warnings, _) =
+        let is_whole_tenant = matches!(change, TenantChange::RemoveUser { .. });
+        let (departure, mut warnings, after) =
             self.depart(&state, user, change, &request.keep_tokens, request.force).await?;
+        // An owner must not learn of other tenants.
+        if is_whole_tenant
+            && auth::is_administrator()
+            && let Some(login) = after.operators.get(&user.id)
+        {
+            let kept: Vec<String> = memberships_in(login, None).map(|held| held.grant.to_string()).collect();
+            warnings.push(format!("{} is still {}", user.label(), kept.join(", ")));
+        }
         if may_return {
             warnings.push(format!(
                 "{} can sign in again and gets the roles of their groups: also remove them at the identity provider",
