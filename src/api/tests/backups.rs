@@ -1,4 +1,4 @@
-//! Requests for backups that arrive before the leader's backup loop has caught up.
+//! Requests for backups and their store, without the leader's backup loop.
 
 use super::{World, soon};
 use nodectl_model::backup::STORE_KEY;
@@ -24,4 +24,34 @@ async fn backup_straight_after_the_first_volume_waits_for_the_built_in_store() {
     let (reply, ()) = soon("the backup", async { tokio::join!(run, start_store) }).await;
 
     assert_eq!(reply.unwrap().get_ref().operations.len(), 1);
+}
+
+const WIKI: &str = "app = 'wiki'\n[process.web]\n\
+    volumes = ['data:/data', { name = 'cache', path = '/cache', backup = false }]";
+
+/// A cluster with backups, whose app `wiki` has a volume with them and one without.
+async fn wiki() -> World {
+    let world = World::new().await;
+    world.deployed(WIKI).await;
+    let store = nodectl_controller::backups::built_in::first_store(&world.store.state(), 1);
+    world.propose(Action::ChangeSettings(vec![BACKUP_STORE.set(STORE_KEY, &store)]));
+    world
+}
+
+async fn statuses(world: &World) -> Vec<String> {
+    let request = v1::ListBackupsRequest { latest_only: true, ..Default::default() };
+    let list = BackupsClient::new(world.channel.clone()).list(request).await.unwrap().into_inner();
+    list.volumes.iter().map(|it| format!("{} {}", it.volume, it.status == "opted-out")).collect()
+}
+
+#[tokio::test]
+async fn volume_without_backups_gets_none_after_its_app_is_removed() {
+    let world = wiki().await;
+    world.apps().remove(v1::AppRequest { app: "wiki".into(), ..Default::default() }).await.unwrap();
+    world.settle();
+    assert!(world.store.state().apps.is_empty());
+    assert_eq!(statuses(&world).await, ["wiki/cache.1 true", "wiki/data.1 false"]);
+
+    world.deployed("app = 'wiki'\n[process.web]\nvolumes = ['data:/data', 'cache:/cache']").await;
+    assert_eq!(statuses(&world).await, ["wiki/cache.1 false", "wiki/data.1 false"]);
 }

@@ -224,6 +224,7 @@ impl ClusterState {
         let mut own_secrets = self.own_secret_names(key);
         own_secrets.extend(self.forget_database(fx, key));
         let config = self.configs.remove(&ConfigKey::of_app(key));
+        self.keep_backup_opt_outs(key);
         let membership = self.project_of(key);
         let project = membership.clone().filter(|_| self.volumes_of(key).next().is_some());
         if let Some(app) = self.apps.remove(key) {

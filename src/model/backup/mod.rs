@@ -18,6 +18,7 @@ pub mod handover;
 mod images;
 pub mod job;
 mod lineage;
+pub(crate) mod opt_outs;
 pub mod project;
 mod repository;
 pub mod restore_point;
@@ -133,6 +134,9 @@ impl ClusterState {
         }
 
         let mut sharers = self.sharers_of(key);
+        if sharers.is_empty() && self.app(&key.app).is_none() && self.was_opted_out(key) {
+            return Some(BackupSpec { is_opted_out: true, ..BackupSpec::default() });
+        }
         sharers.sort_by_key(|app| app.key != key.app);
         let mut releases =
             sharers.into_iter().filter_map(|app| self.release(&app.key, app.serving.or(app.target)?));

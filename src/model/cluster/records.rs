@@ -78,6 +78,7 @@ records_and_areas! {
         crate::apply::secrets::kept_project_secrets::MARKS => Tenant;
         crate::apply::secrets::kept_secrets::MARKS => Tenant;
         backup::DIRECTORIES => Tenant;
+        backup::opt_outs::RECORDS => Tenant;
         backup::project::CONTENT => Tenant;
         certificates::TENANT_CERTIFICATES => Tenant;
         forge::CONNECTIONS => App;
