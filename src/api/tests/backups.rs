@@ -55,3 +55,14 @@ async fn volume_without_backups_gets_none_after_its_app_is_removed() {
     world.deployed("app = 'wiki'\n[process.web]\nvolumes = ['data:/data', 'cache:/cache']").await;
     assert_eq!(statuses(&world).await, ["wiki/cache.1 false", "wiki/data.1 false"]);
 }
+
+#[tokio::test]
+async fn backup_of_one_volume_names_the_others_that_it_takes_along() {
+    let world = wiki().await;
+    let selection = v1::BackupSelection { volume: "wiki/cache.1".into(), ..Default::default() };
+    let reply = BackupsClient::new(world.channel.clone()).run(selection).await.unwrap().into_inner();
+    assert_eq!(
+        reply.notes,
+        ["this also backs up wiki/data.1, so that an instance's volumes are of one moment"]
+    );
+}

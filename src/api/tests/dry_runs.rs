@@ -189,9 +189,9 @@ async fn dry_run_fails_as_its_call_would_and_for_a_method_with_outside_effects()
     let world = World::new().await;
     assert_eq!(dry_run(&world, rpc::apps::STOP, shop()).await.unwrap_err().code(), tonic::Code::NotFound);
 
-    let refusal = dry_run(&world, rpc::backups::RUN, Default::default()).await.unwrap_err();
+    let refusal = dry_run(&world, rpc::backups::VERIFY, Default::default()).await.unwrap_err();
     assert_eq!(refusal.code(), tonic::Code::Unimplemented);
-    assert!(refusal.message().starts_with("\"Backups/Run\" has no dry run"), "{refusal}");
+    assert!(refusal.message().starts_with("\"Backups/Verify\" has no dry run"), "{refusal}");
 }
 
 #[tokio::test]

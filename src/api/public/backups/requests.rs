@@ -4,7 +4,7 @@ use super::select::Selector;
 use super::show;
 use crate::public::cluster::backup::describe_omitted_artifact;
 use crate::public::cluster::nodes;
-use crate::public::dry_runs::{forecast, stored_work};
+use crate::public::dry_runs::{forecast, listed, stored_work};
 use crate::public::workloads::storage::layer_files::mounts_any;
 use crate::public::workloads::storage::volumes::shared_by;
 use crate::{Api, Fault, StoreError, auth};
@@ -24,6 +24,7 @@ use nodectl_model::database::VOLUME;
 use nodectl_model::instance::Instance;
 use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::companions;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Bounds the retries after losing a race with another request.
@@ -123,8 +124,15 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
         // The volumes of an instance are of most use as of one moment.
         let keys = selected.iter().filter_map(Subject::volume);
         let beside = keys.flat_map(|key| companions(state, key)).map(|other| Subject::Volume(other.key));
-        let beside: Vec<Subject> =
-            beside.filter(|other| !state.backup_policy(&store, other).spec.is_opted_out).collect();
+        let beside: BTreeSet<Subject> = beside
+            .filter(|other| {
+                !selected.contains(other) && !state.backup_policy(&store, other).spec.is_opted_out
+            })
+            .collect();
+        if let Some(names) = listed(beside.iter()) {
+            plan.notes
+                .push(format!("this also backs up {names}, so that an instance's volumes are of one moment"));
+        }
         selected.extend(beside);
     }
 

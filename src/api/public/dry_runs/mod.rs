@@ -47,6 +47,7 @@ pub(crate) const METHODS: &[&str] = &[
     rpc::apps::STOP.name,
     rpc::backups::REMOVE.name,
     rpc::backups::RESTORE.name,
+    rpc::backups::RUN.name,
     rpc::backups::SET_STORE.name,
     rpc::config::CHANGE.name,
     rpc::controls::ADD_BLOCKS.name,
