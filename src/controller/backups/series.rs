@@ -122,6 +122,12 @@ impl Series {
         self.record.is_none() && self.subject().volume().is_some()
     }
 
+    /// The newest good backup, which is in an earlier store until the present one has its first.
+    pub fn newest_backup(&self, state: &ClusterState) -> Option<Backup> {
+        let earlier = || state.catalogue(&self.repository).into_iter().rfind(Backup::is_good);
+        self.repository.latest.clone().or_else(earlier)
+    }
+
     /// The newest good backup, unless it is of data that the volume no longer has.
     pub fn current_backup(&self) -> Option<&Backup> {
         let latest = self.repository.latest.as_ref()?;

@@ -35,7 +35,7 @@ pub(super) fn store(store: &Store) -> v1::BackupStoreView {
 pub(super) fn series(state: &ClusterState, series: &Series, latest_only: bool) -> v1::BackupSeries {
     let (repository, policy, app) = (&series.repository, &series.policy, series.subject().app());
     let backups = match latest_only {
-        true => Vec::from_iter(repository.latest.clone()),
+        true => Vec::from_iter(series.newest_backup(state)),
         false => state.catalogue(repository),
     };
     let view = |it: &Backup| v1::BackupView {

@@ -9,8 +9,9 @@ use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
 use nodectl_model::app::DeploymentStatus;
 use nodectl_model::app::volume::VolumeKey;
-use nodectl_model::backup::Subject;
+use nodectl_model::backup::{Store, Subject};
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::database::archive::Archive;
 use nodectl_model::database::manifest::Size;
 use nodectl_model::database::parameters::{Effect, Stage};
 use nodectl_model::database::protocol::Report;
@@ -258,7 +259,8 @@ fn backups(state: &ClusterState, database: &Database, now_ms: u64) -> v1::Databa
             let volume = VolumeKey { app: database.key.clone(), name: VOLUME.to_owned(), slot };
             Series::of(state, &store, &Subject::Volume(volume), now_ms)
         };
-        let times = database.slots().filter_map(|slot| series_of(slot).repository.latest).map(|it| it.at_ms);
+        let latest = |slot: u32| series_of(slot).newest_backup(state);
+        let times = database.slots().filter_map(latest).map(|it| it.at_ms);
         summary.last_backup_ms =
             times.filter(|at_ms| *at_ms >= database.created_at.unix_ms).max().unwrap_or(0);
         let series = series_of(database.roles.primary.map_or(*database.slots().start(), |it| it.slot));
@@ -271,5 +273,18 @@ fn backups(state: &ClusterState, database: &Database, now_ms: u64) -> v1::Databa
         (summary.earliest_restore_ms, summary.latest_restore_ms) =
             archive.earliest_ms.zip(archive.latest_ms).unwrap_or_default();
     }
+    summary.is_in_earlier_store =
+        database.is_archived() && summary.last_backup_ms == 0 && has_earlier_archive(state, database, &store);
     summary
+}
+
+/// Whether the database was backed up before the cluster got its present `store`.
+fn has_earlier_archive(state: &ClusterState, database: &Database, store: &Store) -> bool {
+    let is_own = |archive: &Archive| state.archive_owner(&archive.path).as_ref() == Some(&database.key);
+    // The record of an archive in a bucket or a directory ends when the next one begins.
+    database.created_at.unix_ms < store.set_at_ms
+        && (!state.earlier_stores().is_empty()
+            || state
+                .recorded_archives()
+                .any(|(_, archive)| archive.earliest_ms.is_some() && is_own(&archive)))
 }

@@ -218,6 +218,9 @@ fn describe_backups(backups: &DatabaseBackupSummary) -> String {
     if !backups.enabled {
         parts.push("off".to_owned());
     }
+    if backups.is_in_earlier_store {
+        parts.push("only in the earlier store so far".to_owned());
+    }
     if backups.last_backup_ms > 0 {
         parts.push(format!("last {} ago", units::age(backups.last_backup_ms)));
     }
@@ -234,6 +237,7 @@ fn backup_cell(backups: &DatabaseBackupSummary) -> Cell {
     match backups.last_backup_ms.max(backups.latest_restore_ms) {
         _ if !backups.enabled => Cell::toned("off", Tone::Warn),
         _ if !backups.problem.is_empty() => Cell::toned("failing", Tone::Bad),
+        0 if backups.is_in_earlier_store => Cell::toned("earlier store", Tone::Warn),
         0 => Cell::toned("none yet", Tone::Warn),
         at_ms => format!("{} ago", units::age(at_ms)).into(),
     }
