@@ -1,9 +1,11 @@
 //! Requests for backups and their store, without the leader's backup loop.
 
+use super::dry_runs::dry_run;
 use super::{World, soon};
 use nodectl_model::backup::STORE_KEY;
 use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::command::Action;
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, backups_client::BackupsClient};
 use tokio::sync::watch;
 
@@ -65,4 +67,23 @@ async fn backup_of_one_volume_names_the_others_that_it_takes_along() {
         reply.notes,
         ["this also backs up wiki/data.1, so that an instance's volumes are of one moment"]
     );
+}
+
+#[tokio::test]
+async fn plan_of_a_store_warns_of_a_new_directory_and_refuses_a_file() {
+    let world = World::new().await;
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("file"), "").unwrap();
+    let plan = async |name: &str| {
+        let url = directory.path().join(name).display().to_string();
+        let request = v1::SetBackupStoreRequest { url, recovery_key: vec![1; 32], ..Default::default() };
+        dry_run(&world, rpc::backups::SET_STORE, request).await.map(|plan| format!("{plan:?}"))
+    };
+
+    assert!(plan("typo").await.unwrap().contains("/typo is new: check its name"));
+    assert!(!plan("").await.unwrap().contains("is new"));
+    assert!(
+        plan("file").await.unwrap_err().message().ends_with("is a file, or lies below one: name a directory")
+    );
+    assert!(!directory.path().join("typo").exists());
 }

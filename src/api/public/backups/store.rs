@@ -17,10 +17,12 @@ use nodectl_model::command::Action;
 use nodectl_proto::v1;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 const CREDENTIAL_BYTES_MAX: usize = 8192;
 const CONCURRENT_CHECKS: usize = 16;
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
 const PROMOTED: &str = "this cluster is no longer a rehearsal: it now runs jobs, sends alerts, lets its apps \
                         connect out, and takes over DNS and floating addresses, so stop the original if it still runs";
 
@@ -54,8 +56,26 @@ impl Api {
         } else {
             old.clone()
         };
-        let mut store = changed_store(present.as_ref(), &request)?;
+        let store = changed_store(present.as_ref(), &request)?;
+        let mut warnings = Vec::from_iter(check_directory(&store).await?);
+        warnings.extend(describe_gap(&state, &store));
         forecast::add_effects(effects(&state, &store));
+
+        let mut view = Box::pin(self.switch_store(state, store, request)).await?;
+        if self.is_dry_run {
+            forecast::add_warnings(warnings);
+        } else {
+            view.notes.extend(warnings);
+        }
+        Ok(view)
+    }
+
+    async fn switch_store(
+        &self,
+        state: ClusterState,
+        mut store: Store,
+        request: v1::SetBackupStoreRequest,
+    ) -> Result<v1::BackupStoreView, Fault> {
         if store.is_built_in() {
             let view = self.set_built_in_store(&state, store, &request).await?;
             let notes = Vec::from_iter(state.is_rehearsal().then(|| PROMOTED.to_owned()));
@@ -294,6 +314,39 @@ impl Api {
         }
         notes
     }
+}
+
+/// Refuses a store that is a file, and returns a warning for a directory that does not exist: it may be mistyped, or
+/// lie below a mount point whose file system is missing.
+async fn check_directory(store: &Store) -> Result<Option<String>, Fault> {
+    if !store.is_directory() {
+        return Ok(None);
+    }
+
+    let url = &store.url;
+    let path = url.clone();
+    let read = tokio::task::spawn_blocking(move || std::fs::metadata(path));
+    // The trial of the store reports a file system that hangs, and any other error.
+    let Ok(Ok(found)) = tokio::time::timeout(DIRECTORY_TIMEOUT, read).await else { return Ok(None) };
+    match found.map(|metadata| metadata.is_dir()).map_err(|error| error.kind()) {
+        Ok(false) | Err(ErrorKind::NotADirectory) => Err(Fault::Invalid(format!(
+            "the store was not set: {url} is a file, or lies below one: name a directory"
+        ))),
+        Err(ErrorKind::NotFound) => Ok(Some(format!(
+            "the directory {url} is new: check its name, and that its file system is mounted"
+        ))),
+        Ok(true) | Err(_) => Ok(None),
+    }
+}
+
+/// A warning if databases begin new archives.
+fn describe_gap(state: &ClusterState, new: &Store) -> Option<String> {
+    let is_other = state.backup_store().is_some_and(|old| old.is_on && old.id() != new.id());
+    (is_other && state.databases.values().any(|database| database.is_archived())).then(|| {
+        "no Postgres database can be restored to a moment between now and the end of its first full backup in the \
+         new store"
+            .to_owned()
+    })
 }
 
 /// The sentences of a dry run.
