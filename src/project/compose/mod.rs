@@ -118,6 +118,20 @@ pub enum Outcome {
 }
 
 impl KeyReport {
+    const UNSET: &str = "not set, so it is empty";
+
+    fn of_unset_variable(name: &str) -> Self {
+        Self::new(format!("${name}"), Outcome::Changed(Self::UNSET.into()))
+    }
+
+    /// The name of the variable, if this reports one that has neither a value nor a default.
+    pub fn unset_variable(&self) -> Option<&str> {
+        match &self.outcome {
+            Outcome::Changed(detail) if detail == Self::UNSET => self.key.strip_prefix('$'),
+            _ => None,
+        }
+    }
+
     pub(crate) fn new(key: impl Into<String>, outcome: Outcome) -> Self {
         Self { key: key.into(), is_refused: matches!(outcome, Outcome::Refused(_)), outcome }
     }

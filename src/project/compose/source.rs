@@ -325,7 +325,7 @@ impl Source {
 
     fn report_reading(&mut self, loader: &Loader) {
         for name in &loader.interpolator.unset {
-            self.keys.push(KeyReport::new(format!("${name}"), Changed("not set, so it is empty".into())));
+            self.keys.push(KeyReport::of_unset_variable(name));
         }
         for file in &loader.replaced_files {
             let outcome =

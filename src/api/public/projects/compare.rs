@@ -7,7 +7,7 @@ use nodectl_model::app::secret::SecretValue;
 use nodectl_model::tenant::hosts::LOCALHOST;
 use nodectl_model::{ClusterState, manifest};
 use nodectl_project::compose::template::{self, Instance, Patch, Port, Request};
-use nodectl_project::compose::{App, Deployed, Outcome, Project, Target};
+use nodectl_project::compose::{App, Deployed, KeyReport, Outcome, Project, Target};
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,6 +76,7 @@ impl Comparison {
         }
 
         summary.warnings.extend(self.kept_values(request));
+        summary.warnings.extend(self.empty_values(&project));
         summary.warnings.extend(instance.clear_passwords(&project));
         let Instance { inputs, mut urls, ports, .. } = instance;
         summary.variables.extend(inputs.into_iter().map(|input| v1::ProjectVariable {
@@ -154,6 +155,13 @@ impl Comparison {
         (!self.message.compose.is_empty() && !names.is_empty()).then(|| {
             format!("these are not set, so they keep the values of the last deploy: {}", names.join(", "))
         })
+    }
+
+    /// Names the variables that a new Compose text lacks. A template offers its own as optional.
+    fn empty_values(&self, project: &Project) -> Option<String> {
+        let names: Vec<&str> = project.keys.iter().filter_map(KeyReport::unset_variable).collect();
+        (!self.message.compose.is_empty() && !names.is_empty())
+            .then(|| format!("these are not set, so they are empty: {}", names.join(", ")))
     }
 
     fn apply_values(&self, request: &mut Request) -> Result<()> {
@@ -451,6 +459,19 @@ mod tests {
         };
         assert_eq!(convert(&set("SIGNUP").1).unwrap().1.apps[0].variables()["SIGNUP"], "false");
         assert_eq!(set("image").0.refusals, ["the template has no variable image that reaches a service"]);
+    }
+
+    #[test]
+    fn new_compose_text_warns_of_a_variable_without_a_value_or_a_default() {
+        let compose = "services:\n  web:\n    image: shop:1\n    environment: { A: '${SERVICE_PASSWORD_API}', B: '${B:-}' }";
+        let mut request = Request { project: "shop".into(), ..Request::default() };
+        request.template.compose = compose.into();
+        let message = v1::DeployProjectRequest { compose: compose.into(), ..Default::default() };
+        let comparison =
+            Comparison { message, running: BTreeMap::new(), is_update: true, state: ClusterState::default() };
+
+        let (summary, _) = comparison.summarize(request);
+        assert_eq!(summary.warnings, ["these are not set, so they are empty: SERVICE_PASSWORD_API"]);
     }
 
     #[test]
