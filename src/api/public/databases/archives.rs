@@ -3,7 +3,7 @@
 
 use super::{NewDatabase, database_name, find, newer};
 use crate::public::backups::moment::check_not_future;
-use crate::public::dry_runs::forecast;
+use crate::public::dry_runs::{forecast, stored_work};
 use crate::{Api, Fault, auth, tenant};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -308,7 +308,10 @@ impl Api {
             )));
         }
 
-        forecast::add_effects([format!("Database {key} gets its data from the backups of {original}.")]);
+        let moment = stored_work::describe_moment(request.at_us);
+        forecast::add_effects([format!(
+            "The new database {key} gets the data of {original} as of {moment}."
+        )]);
         let (new, mut reply) = self.plan_restore(&state, &original, key, &request).await?;
         reply.notes = [self.create_database(new).await?.notes, reply.notes].concat();
         Ok(reply)

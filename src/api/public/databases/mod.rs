@@ -22,11 +22,13 @@ mod update;
 pub(crate) use attach::check_rollback;
 pub(crate) use create::NewDatabase;
 
+use super::dry_runs::forecast;
 use super::workloads::storage::volume_warnings;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
+use nodectl_model::app::backup::format_period;
 use nodectl_model::app::volume::trash::VolumeChange;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::{Action, Command, Reply};
@@ -35,6 +37,7 @@ use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::{Request, Response, Status};
 
 #[nodectl_macros::async_impl]
@@ -138,7 +141,8 @@ impl v1::databases_server::Databases for Api {
         if state.replaced_database(key).is_none() {
             auth::check_whole_tenant(&tenant)?;
         }
-        let status = Some(self.database_status(&state, &database).await);
+        let status = self.database_status(&state, &database).await;
+        forecast::add_effects([describe_removal(&state, &status)]);
 
         let mut unsaved = None;
         let changed = if !request.dry_run {
@@ -157,7 +161,7 @@ impl v1::databases_server::Databases for Api {
             false => volume_warnings::deleted(&state, state.volumes_of(key), "volume"),
         };
         notes.extend(unsaved);
-        Ok(Response::new(v1::DatabaseChangeReply { changed, deployment: 0, database: status, notes }))
+        Ok(Response::new(v1::DatabaseChangeReply { changed, deployment: 0, database: Some(status), notes }))
     }
 }
 
@@ -202,6 +206,22 @@ impl Api {
             _ => 0,
         };
         Ok(v1::DatabaseChangeReply { changed: *reply != Reply::Unchanged, deployment, database, notes })
+    }
+}
+
+/// The sentence of a dry run, with the fate of the database's backups.
+fn describe_removal(state: &ClusterState, status: &v1::DatabaseStatus) -> String {
+    let name = &status.name;
+    let has_backups =
+        status.backups.as_ref().is_some_and(|it| it.last_backup_ms > 0 || it.is_in_earlier_store);
+    match state.backup_store().filter(|_| has_backups) {
+        Some(store) => {
+            let retention = format_period(Duration::from_millis(store.retention_ms));
+            format!(
+                "Removes database {name}. Its backups stay until they expire: the store keeps each for {retention}."
+            )
+        }
+        None => format!("Removes database {name}, which has no backup."),
     }
 }
 

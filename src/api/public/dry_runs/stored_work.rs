@@ -150,10 +150,9 @@ fn of_replacement(state: &ClusterState, key: &AppKey, plan: &DatabaseReplacement
     let DatabaseReplacement { source, target, image, .. } = plan;
     let mut effects = vec![match &plan.restore {
         Some(restore) => {
-            // The end of the backups moves with each commit.
             let time = match restore.backup.point {
-                Point::Archive { at_us: Some(at_us), .. } => format_time(at_us / 1000, "UTC"),
-                _ => "the end of its backups".to_owned(),
+                Point::Archive { at_us, .. } => describe_moment(at_us),
+                Point::Fork { .. } => "now".to_owned(),
             };
             format!("Database {source} gets the data of {} as of {time}.", restore.backup.database)
         }
@@ -170,6 +169,11 @@ fn of_replacement(state: &ClusterState, key: &AppKey, plan: &DatabaseReplacement
     });
     effects.extend(users_of(state, key).map(|apps| format!("{apps} cannot connect meanwhile.")));
     effects
+}
+
+/// The moment of a database's restore. The end of the backups moves with each commit, so it has no time.
+pub(crate) fn describe_moment(at_us: Option<u64>) -> String {
+    at_us.map_or_else(|| "the end of its backups".to_owned(), |at_us| format_time(at_us / 1000, "UTC"))
 }
 
 fn of_password(state: &ClusterState, key: &AppKey, plan: &DatabasePassword) -> Vec<String> {
