@@ -86,6 +86,8 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
             match copies
                 .find(|copy| matches!(&copy.kind, Kind::Trash(it) if it.is_replaced && it.record == **old))
             {
+                // Its id in the trash is the command's log index, which a dry run cannot know.
+                Some(_) if self.is_dry_run => {}
                 Some(copy) => notes.push(format!(
                     "warning: the replaced volume {} goes to the trash; {}",
                     old.key,
