@@ -267,6 +267,7 @@ impl Api {
             usage,
             usage_unknown,
             is_protected: deleted.is_protected,
+            is_replaced: deleted.is_replaced,
             paths: deleted.layer.iter().flat_map(|it| &it.files.paths).map(|it| it.path.clone()).collect(),
         }
     }
