@@ -90,7 +90,9 @@ fn alert_test_reaches_every_kind_of_receiver_and_no_secret_is_shown_or_stored() 
             assert!(report.contains(cause), "{cause} is not in {report}");
         }
         assert_eq!(smtp.wait_for("[FIRING] test partly ")["to"], json!(["ops@example.com"]));
-        let shown = report + &node.ok(&words("alert receiver ls -o json"));
+        let listed = node.ok(&words("alert receiver ls -o json"));
+        assert!(listed.contains("Connection refused"), "{listed}");
+        let shown = report + &listed;
         for secret in ["secret-path", "secret-token", PASSWORD] {
             assert!(!shown.contains(secret), "{shown}");
             let grep =

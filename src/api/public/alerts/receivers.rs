@@ -127,10 +127,11 @@ impl Api {
         let (qualified, receiver) = (name.qualified(), find(&Records::of(&state), &name)?.clone());
 
         let sent = send_test(&state, self.vault()?, (qualified.as_str(), &receiver), self.store.now()).await;
-        sent.map_err(|error| Fault::Conflict(format!("could not deliver to {written}: {error}")))?;
-
-        self.report_service(&state, Service::Receiver(qualified), None).await;
-        Ok(())
+        // A rehearsal sends nothing, which is no fault of the receiver.
+        if !state.is_rehearsal() {
+            self.report_service(&state, Service::Receiver(qualified), sent.clone().err()).await;
+        }
+        sent.map_err(|error| Fault::Conflict(format!("could not deliver to {written}: {error}")))
     }
 }
 
