@@ -4,6 +4,7 @@ use nodectl_proto::v1;
 use serde::Deserialize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 pub(super) const SLOW_MS: f64 = 1000.0;
 const PATHS_SHOWN: usize = 5;
@@ -28,6 +29,7 @@ pub(super) struct Request {
     pub response_ms: Option<f64>,
     pub wait_ms: Option<f64>,
     pub instance: Option<u64>,
+    pub client: Option<IpAddr>,
     pub cause: Option<String>,
 }
 

@@ -13,6 +13,7 @@ use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 /// Bounds the memory for a `tail`.
@@ -24,6 +25,7 @@ struct Filter {
     request: v1::RequestHistoryRequest,
     statuses: RangeInclusive<u16>,
     instance: Option<u64>,
+    client: Option<IpAddr>,
 }
 
 struct Merge {
@@ -123,7 +125,7 @@ impl Merge {
 
 impl Filter {
     fn new(request: v1::RequestHistoryRequest) -> Result<Self, Fault> {
-        let v1::RequestHistoryRequest { status, instance, .. } = &request;
+        let v1::RequestHistoryRequest { status, instance, client, .. } = &request;
         let statuses = statuses(status).ok_or_else(|| {
             Fault::Invalid(format!(
                 "invalid status {status:?}: use a status such as 404, or a class such as 5xx"
@@ -134,8 +136,12 @@ impl Filter {
                 "invalid instance {instance:?}: use the number in a request's `instance` field"
             ))
         })?;
+        let client = (!client.is_empty())
+            .then(|| client.parse::<IpAddr>().map(|address| address.to_canonical()))
+            .transpose()
+            .map_err(|_| Fault::Invalid(format!("invalid client {client:?}: use an IP address")))?;
 
-        let mut filter = Self { request, statuses, instance };
+        let mut filter = Self { request, statuses, instance, client };
         if filter.request.tail > Some(TAIL_MAX) {
             if !filter.is_known_to_archives() {
                 return Err(Fault::Invalid(format!(
@@ -150,8 +156,12 @@ impl Filter {
 
     /// Whether the nodes can apply the whole filter, and so the `tail` too.
     fn is_known_to_archives(&self) -> bool {
-        let v1::RequestHistoryRequest { status, path, instance, min_duration_ms, .. } = &self.request;
-        status.is_empty() && path.is_empty() && instance.is_empty() && *min_duration_ms == 0
+        let v1::RequestHistoryRequest { status, path, instance, client, min_duration_ms, .. } = &self.request;
+        status.is_empty()
+            && path.is_empty()
+            && instance.is_empty()
+            && client.is_empty()
+            && *min_duration_ms == 0
     }
 
     fn selects(&self, line: &v1::FoundLogLine) -> bool {
@@ -166,6 +176,7 @@ impl Filter {
             && (!wanted.only_problems || request.cause.is_some() || request.status >= 500 || is_slow)
             && self.statuses.contains(&request.status)
             && self.instance.is_none_or(|instance| request.instance == Some(instance))
+            && self.client.is_none_or(|client| request.client == Some(client))
             && request.duration_ms >= wanted.min_duration_ms as f64
             && request.path_without_query().contains(&wanted.path)
     }
@@ -217,6 +228,7 @@ mod tests {
             "path": format!("/page{number}?token=hush"),
             "status": 200 + number % 2 * 303,
             "instance": number,
+            "client": format!("192.0.2.{}", number % 3),
             "duration_ms": number,
         });
         let entry = v1::AccessLogEntry { at_unix_nanos: number, node: "a".into(), json: json.to_string() };
@@ -230,6 +242,7 @@ mod tests {
             (Wanted { status: "5xx".into(), tail: Some(2), ..Wanted::default() }, vec![3, 5]),
             (Wanted { status: "200".into(), min_duration_ms: 4, ..Wanted::default() }, vec![4, 6]),
             (Wanted { instance: "2".into(), ..Wanted::default() }, vec![2]),
+            (Wanted { client: "192.0.2.1".into(), ..Wanted::default() }, vec![1, 4]),
             (Wanted { path: "page6".into(), ..Wanted::default() }, vec![6]),
             (Wanted { path: "token".into(), ..Wanted::default() }, vec![]),
         ] {
