@@ -10,6 +10,7 @@ fn release(number: u64, state: &str) -> ReleaseView {
         revision: String::new(),
         commit_subject: String::new(),
         stacks: String::new(),
+        problem: String::new(),
         warnings: Vec::new(),
         restore_point: None,
         number,

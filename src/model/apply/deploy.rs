@@ -393,6 +393,7 @@ impl ClusterState {
         };
         deployment.enter(&mut app, spec, stage, at);
         self.withdraw_pages(fx, &deployment);
+        self.note_crashing_release(fx, &key, number);
         self.deployments.insert((key.clone(), id), Arc::new(deployment));
         app.deployment = Some(id);
         app.target = Some(number);
@@ -415,6 +416,24 @@ impl ClusterState {
             self.forget_old(&key);
         }
         id
+    }
+
+    /// Has the history remember that the serving release is crashing while `successor` is deployed. Its instances,
+    /// which are the only other evidence, will soon be gone.
+    fn note_crashing_release(&mut self, fx: &Effects<'_>, key: &AppKey, successor: ReleaseNumber) {
+        let Some(app) = self.app(key) else { return };
+        if self.feature_level < LEVEL_9 || app.serving == Some(successor) || self.has_working_release(app) {
+            return;
+        }
+
+        let last = self.deployments_of(key).filter(|it| Some(it.release) == app.serving).last();
+        let Some(last) = last.filter(|it| it.status == DeploymentStatus::Done && it.warning.is_empty())
+        else {
+            return;
+        };
+        let warning = format!("it was crashing when v{successor} was deployed").into();
+        let noted = Deployment { warning, modified: fx.index, ..Deployment::clone(last) };
+        self.deployments.insert((key.clone(), noted.id), Arc::new(noted));
     }
 
     /// The app's traffic split before the running deployment, if any, began.

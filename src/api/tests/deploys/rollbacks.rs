@@ -386,3 +386,31 @@ async fn rollback_names_a_host_before_it_drops_it() {
     let notes = roll_back(&world, back(None)).await;
     assert!(notes.iter().any(|note| note == REMOVAL), "{notes:?}");
 }
+
+/// Has every instance of the serving release fail repeatedly.
+fn crash(world: &World) {
+    for instance in world.store.state().instances() {
+        let observed = Observed {
+            attempt: 1,
+            step: instance.observed.step + 1,
+            failures: 3,
+            phase: Phase::Backoff,
+            last_exit: Some(Exit::Code(1)),
+            ..Default::default()
+        };
+        let reports = vec![nodectl_model::command::Report { instance: instance.id, observed }];
+        world.propose(Action::Observe { node: instance.node, reports });
+    }
+}
+
+#[tokio::test]
+async fn history_remembers_that_a_replaced_release_was_crashing() {
+    let world = shop().await;
+    crash(&world);
+    roll_back(&world, back(Some(1))).await;
+
+    let request = v1::AppRequest { app: "shop".into(), ..Default::default() };
+    let releases = world.apps().releases(request).await.unwrap().into_inner().releases;
+    let problems: Vec<_> = releases.iter().map(|it| (it.number, it.problem.as_str())).collect();
+    assert_eq!(problems, [(2, "it was crashing when v1 was deployed"), (1, "")]);
+}

@@ -18,6 +18,7 @@ use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
 use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::finding::{self, Finding};
 use nodectl_model::ids::ReleaseNumber;
+use nodectl_model::reason::LOG_SEPARATOR;
 use nodectl_proto::v1;
 use std::sync::Arc;
 
@@ -289,6 +290,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         restore_point,
         warnings: release.spec.metadata.all_warnings(),
         redeployed_by: redeployed.map(|deployment| deployment.by.clone()).unwrap_or_default(),
+        problem: last.and_then(|it| it.warning.split(LOG_SEPARATOR).next()).unwrap_or_default().to_owned(),
         message: last.map(|deployment| deployment.message.to_string()).unwrap_or_default(),
     }
 }
