@@ -5,8 +5,8 @@ use super::Effects;
 use super::secrets::own_secrets::own_secrets;
 use crate::app::config::{Changed, ConfigKey, Origin, describe_secret, is_secret_description};
 use crate::app::secret::SecretRef;
-use crate::app::{App, AppSpec, Deployment, Release};
-use crate::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_7, LEVEL_8};
+use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release};
+use crate::cluster::features::{LEVEL_3, LEVEL_4, LEVEL_7, LEVEL_8, LEVEL_9};
 use crate::command::Reply;
 use crate::ids::AppKey;
 use crate::instance::Desired;
@@ -38,15 +38,20 @@ impl ClusterState {
         let spec = &self.with_later_secrets(release);
 
         // The last deployment may have been reverted, with its variables still in the config.
-        let last = self.deployments_of(&app.key).last().map(|deployment| deployment.release);
-        let left = [app.target, app.serving, last].into_iter().flatten();
+        let last = self.deployments_of(&app.key).last();
+        let has_failed = last
+            .is_some_and(|it| matches!(it.status, DeploymentStatus::Failed | DeploymentStatus::Reverted))
+            || !self.has_working_release(app);
+        let left = [app.target, app.serving, last.map(|deployment| deployment.release)].into_iter().flatten();
         let left: Vec<_> = left.filter_map(|number| self.release(&app.key, number)).cloned().collect();
         // An earlier rollback to one of them has given the config the later secrets.
         let as_restored: Vec<AppSpec> = left.iter().map(|release| self.with_later_secrets(release)).collect();
         let specs = left.iter().map(|release| &*release.spec).chain(&as_restored);
         let mut secrets = Self::secrets_to_restore(specs, spec);
-        // Nobody can read a secret back, so the app keeps a later one for its next release.
-        secrets.retain(|_, secret| !keeps_secrets && (secret.is_some() || self.feature_level < LEVEL_4));
+        // Nobody can read a secret back, so the app keeps a later one for its next release, unless that may be the
+        // cause of the failure.
+        let drops_later = self.feature_level < LEVEL_4 || (self.feature_level >= LEVEL_9 && has_failed);
+        secrets.retain(|_, secret| !keeps_secrets && (secret.is_some() || drops_later));
 
         let restored = own_variables(spec);
         let mut wanted: BTreeMap<String, Option<String>> = BTreeMap::new();

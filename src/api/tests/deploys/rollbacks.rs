@@ -414,3 +414,30 @@ async fn history_remembers_that_a_replaced_release_was_crashing() {
     let problems: Vec<_> = releases.iter().map(|it| (it.number, it.problem.as_str())).collect();
     assert_eq!(problems, [(2, "it was crashing when v1 was deployed"), (1, "")]);
 }
+
+#[tokio::test]
+async fn deploy_warns_of_a_secret_that_has_failed_a_rollout() {
+    const WARNING: &str = "warning: v3 failed with the present value of KEY";
+    for is_corrected in [false, true] {
+        let world = shop().await;
+        send_secret(&world, "bad", rolling(false)).await;
+        revert(&world);
+        if is_corrected {
+            send_secret(&world, "good", v1::RollRequest::default()).await;
+        }
+
+        let notes = world.deploy(&manifest(3, "")).await.unwrap().notes;
+        assert_eq!(notes.iter().any(|note| note.starts_with(WARNING)), !is_corrected, "{notes:?}");
+    }
+}
+
+#[tokio::test]
+async fn rollback_with_secrets_drops_a_new_secret_that_crashes_the_app() {
+    let world = World::new().await;
+    world.deployed(&manifest(1, "")).await;
+    set_secret(&world, "bad").await;
+    crash(&world);
+
+    roll_back(&world, v1::RollbackRequest { with_secrets: true, ..back(Some(1)) }).await;
+    assert_eq!(versions(&world), (1, None, None));
+}

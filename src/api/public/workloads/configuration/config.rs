@@ -5,6 +5,7 @@ use super::{config_write, database_variables};
 use crate::public::edits::variables;
 use crate::public::workloads::rollout::redeploy::Roll;
 use crate::public::workloads::rollout::reports::release_changes;
+use crate::public::workloads::rollout::rules::notices::failed_secrets;
 use crate::public::workloads::target;
 use crate::transaction::Transaction;
 use crate::{Api, Fault, auth, tenant};
@@ -423,6 +424,7 @@ fn show_app(api: &Api, state: &ClusterState, key: &ConfigKey) -> Result<v1::Show
     })?;
 
     let mut notes: Vec<String> = configured.overrides.iter().map(ToString::to_string).collect();
+    notes.extend(failed_secrets::find(state, &app, &configured.spec).map(|finding| finding.to_note()));
     let stays =
         |name: &String| configured.spec.env.contains_key(name) || configured.spec.secrets.contains_key(name);
     let gone = spec.env.keys().chain(spec.secrets.keys()).filter(|name| !stays(name));

@@ -23,6 +23,7 @@ pub(crate) mod data {
 pub(crate) mod notices {
     pub mod consequences;
     pub mod defaults;
+    pub mod failed_secrets;
     pub mod hidden_variables;
     pub mod kept_edits;
     pub mod killed;
@@ -130,6 +131,7 @@ const RULES: &[Rule] = &[
     of_release("hidden-variable", &[Edit], notices::hidden_variables::check),
     of_release("opened-app", &[Edit], routes::opened::check),
     of_release("reverted", ALWAYS, notices::reverted::check).passing(),
+    of_release("failed-secret", &[Deploy, Edit], notices::failed_secrets::check).passing(),
     of_release(code::NEW_VOLUME, ALWAYS, data::new_volumes::check).with_image().passing(),
     of_release("lost-files", ALWAYS, data::lost_files::check).with_image().passing(),
     of_source("killed", WITH_SOURCE, notices::killed::check).with_image().passing(),
