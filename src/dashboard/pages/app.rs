@@ -66,6 +66,9 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     let shown = TABS.into_iter().filter(|(id, _)| *id == tab || is_offered(status, id));
     let mut tabs = shown.map(|(id, label)| (label, widgets::url(&path, &[("tab", id)]), id == tab));
     let mut parts = vec![heading(context, status, target), widgets::tabs("App", &mut tabs)];
+    if matches!(tab, "config" | "routes" | "settings") {
+        parts.push(Box::pin(releases::failure_notice(context, status)).await);
+    }
     parts.extend(body);
 
     Page::new(target, &command, parts)

@@ -40,8 +40,11 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Html 
         } }
     });
 
+    let (warnings, notes): (Vec<String>, Vec<String>) =
+        reply.notes.iter().cloned().partition(|note| widgets::is_warning(note));
     html! {
+        (widgets::message(&warnings.join("\n")))
         (widgets::table(&["Variable", "Value", "Origin", ""], "No variables.", &mut rows))
-            (widgets::list(&reply.notes))
+        (widgets::list(&notes))
     }
 }

@@ -120,6 +120,8 @@ struct Release {
     redeployed_by: Option<String>,
     state: Option<String>,
     message: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    problem: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -154,6 +156,7 @@ impl Release {
             redeployed_by: Some(view.redeployed_by.clone()).filter(|name| !name.is_empty()),
             state: (!view.state.is_empty()).then(|| view.state.clone()),
             message: view.message.clone(),
+            problem: view.problem.clone(),
             warnings: view.warnings.clone(),
             restore_point: usable_point(view).map(|point| RestorePoint {
                 id: point.id.clone(),
@@ -218,6 +221,9 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
     // Most warnings recur in every release, so each is shown with the newest one that has it.
     let mut shown = std::collections::BTreeSet::new();
     for view in &reply.releases {
+        if !view.problem.is_empty() {
+            out.line(format!("v{}: {}", view.number, crate::output::plain(&view.problem)))?;
+        }
         for warning in view.warnings.iter().filter(|warning| shown.insert(warning.as_str())) {
             out.line(format!("v{}: warning: {}", view.number, crate::output::plain(warning)))?;
         }
