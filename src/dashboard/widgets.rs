@@ -73,10 +73,28 @@ pub(super) fn list(lines: &[String]) -> Html {
     }
 }
 
-/// A message from the API, with its `commands` set as code.
+/// A message from the API, with its `commands` set as code, and its other times in the browser's zone.
 pub(super) fn prose(text: &str) -> Html {
     let text = crate::wording::for_browser(text);
-    html! { @for (index, piece) in text.split('`').enumerate() { @if index % 2 == 1 { code { (piece) } } @else { (piece) } } }
+    html! { @for (index, piece) in text.split('`').enumerate() { @if index % 2 == 1 { code { (piece) } } @else { (with_local_times(piece)) } } }
+}
+
+/// A time after a flag is part of a command, and stays as it is.
+fn with_local_times(text: &str) -> Html {
+    let mut parts = Vec::new();
+    let mut follows_flag = false;
+    for word in text.split_inclusive(char::is_whitespace) {
+        let bare = word.trim_matches(|c: char| !c.is_ascii_alphanumeric());
+        let at =
+            if bare.ends_with('Z') && !follows_flag { bare.parse::<jiff::Timestamp>().ok() } else { None };
+        let at_ms = at.and_then(|at| u64::try_from(at.as_millisecond()).ok());
+        parts.push(match (at_ms, word.split_once(bare)) {
+            (Some(at_ms), Some((before, after))) => html! { (before) (local_time(at_ms)) (after) },
+            _ => html! { (word) },
+        });
+        follows_flag = word.starts_with("--");
+    }
+    html! { @for part in &parts { (part) } }
 }
 
 pub(super) fn is_warning(line: &str) -> bool {
@@ -120,6 +138,11 @@ pub(super) fn time(at_ms: u64) -> Html {
 /// The browser rewrites it in its own zone.
 pub(super) fn local_time(at_ms: u64) -> Html {
     html! { time datetime=(rfc_3339(at_ms)) data-local { (rfc_3339(at_ms)) } }
+}
+
+/// The local time and the age, for a moment that somebody chooses among others.
+pub(super) fn moment(at_ms: u64) -> Html {
+    html! { (local_time(at_ms)) " " span class="dim" { (time(at_ms)) } }
 }
 
 pub(super) fn rfc_3339(at_ms: u64) -> String {
@@ -254,6 +277,17 @@ mod tests {
         assert_eq!(external_link("javascript:alert(1)", "runbook").into_string(), "javascript:alert(1)");
         assert_eq!(url("do/x", &[("a", "b&c=\"d"), ("e", "")]), "/ui/do/x?a=b%26c%3D%22d");
         assert_eq!(quote("a; b"), "'a; b'");
+    }
+
+    #[test]
+    fn times_in_a_message_become_local_except_in_commands() {
+        let time = "2027-01-02T03:04:05Z";
+        assert_eq!(
+            prose(&format!("lost (from {time}): use --at {time} or `at {time}`")).into_string(),
+            format!(
+                "lost (from <time datetime=\"{time}\" data-local>{time}</time>): use --at {time} or <code>at {time}</code>"
+            )
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! One project: its operations, services, values, overrides and backups.
 
 use super::{Context, Page};
-use crate::states;
+use crate::states::{self, Tone};
 use crate::widgets::{self, link, section};
 use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
@@ -84,11 +84,32 @@ fn backup_table(context: &Context, project: &str, backups: &[v1::ProjectBackupVi
         let images: Vec<&str> = backup.images.iter().filter_map(|image| image.split('@').next()).collect();
         let fields = [("project", project), ("id", backup.id.as_str())];
         html! { tr id={ "backup-" (backup.id) } {
-            td { (widgets::time(backup.at_ms)) " " span class="dim" { (backup.kind) } }
-            td { (widgets::word_badge(&backup.status)) }
+            td { (widgets::moment(backup.at_ms)) }
+            td { code { (backup.id) } }
+            td { (backup_reason(&backup.kind)) }
+            td { (widgets::badge(backup_state(&backup.status))) }
             td class="wrap" { (images.join(", ")) }
             td class="end" { @if backup.status != "incomplete" { (context.button("Restore", "project-restore", &fields)) } }
         } }
     });
-    widgets::table(&["Made", "Status", "Images", ""], "No backups yet.", &mut rows)
+    widgets::table(&["Made", "ID", "Reason", "State", "Images", ""], "No backups yet.", &mut rows)
+}
+
+fn backup_reason(kind: &str) -> &str {
+    match kind {
+        "manual" => "on request",
+        "undo" => "before a restore",
+        other => other,
+    }
+}
+
+fn backup_state(status: &str) -> (Tone, &str) {
+    match status {
+        "ok" => (Tone::Ready, "consistent"),
+        "staggered" => (Tone::Ready, "volumes copied in turn"),
+        "torn" => (Tone::Degraded, "may be inconsistent"),
+        "partial" => (Tone::Degraded, "lacks a volume"),
+        "incomplete" => (Tone::Failed, "cannot be restored"),
+        other => (Tone::Stopped, other),
+    }
 }

@@ -15,12 +15,13 @@ pub(in crate::pages) fn state(series: &v1::BackupSeries) -> State {
     match series.status.as_str() {
         "failed" => (Tone::Failed, "failed"),
         "late" => (Tone::Degraded, "late"),
-        "torn" => (Tone::Failed, "torn"),
-        "opted-out" => (Tone::Stopped, "opted out"),
         "standby" => (Tone::Stopped, "standby"),
+        "torn" => (Tone::Failed, "inconsistent"),
+        "opted-out" => (Tone::Stopped, "turned off"),
         "deleted" => (Tone::Stopped, "volume deleted"),
         _ if series.is_running => (Tone::Changing, "running"),
-        _ if series.count == 0 || series.status == "none" => (Tone::Degraded, "no backup"),
+        _ if series.count == 0 => (Tone::Degraded, "no backup"),
+        "none" => (Tone::Degraded, "only earlier backups"),
         "off" => (Tone::Degraded, "off"),
         _ => (Tone::Ready, "backed up"),
     }
@@ -32,7 +33,7 @@ pub(in crate::pages) fn consistency(backup: &v1::BackupView) -> Html {
     } else if backup.is_consistent {
         (Tone::Ready, "consistent")
     } else {
-        (Tone::Degraded, "may be torn")
+        (Tone::Degraded, "may be inconsistent")
     };
     html! { (badge(state)) " " span class="dim" { (backup.consistency) } }
 }
@@ -74,18 +75,19 @@ pub(in crate::pages) async fn render(context: &Context, volume: &str) -> Page {
 fn table(context: &Context, series: &v1::BackupSeries) -> Html {
     let mut rows = series.backups.iter().rev().map(|it| {
         html! { tr id={ "backup-" (it.id) } {
-            td { (time(it.at_ms)) }
+            td { (widgets::moment(it.at_ms)) }
+            td { code { (format!("{:.8}", it.id)) } }
+            td { @if it.is_manual { "on request" } @else { "scheduled" } }
             td { (consistency(it)) }
             td { (Bytes(it.size_bytes).to_string()) }
             td { (Bytes(it.added_bytes).to_string()) }
             td { @if let Some(release) = it.release { "v" (release) } }
             td { (time(it.expires_at_ms)) }
-            td { code { (format!("{:.8}", it.id)) } }
             td class="end" { (restore_button(context, &series.volume, it)) }
         } }
     });
 
-    let columns = ["Made", "Consistency", "Size", "Added", "Release", "Expires", "Id", ""];
+    let columns = ["Made", "ID", "Reason", "Consistency", "Size", "Added", "Release", "Expires", ""];
     widgets::table(&columns, "This volume has no backup.", &mut rows)
 }
 

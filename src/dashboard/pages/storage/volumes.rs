@@ -77,7 +77,7 @@ pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Vec<Html> 
         backups::drills(context, apps, app).await
     };
     let operations = backups::operations(context, app).await;
-    let trash = trash(context, request).await;
+    let trash = trash(context, request, &volumes).await;
     vec![notice, table, cluster, operations, drills, trash]
 }
 
@@ -151,7 +151,7 @@ fn row(
 }
 
 /// Empty if there is nothing in it.
-async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Html {
+async fn trash(context: &Context, request: v1::ListVolumesRequest, volumes: &[v1::VolumeView]) -> Html {
     let reply = context.sample(rpc::volume_lifecycle::LIST_DELETED, request).await;
     let deleted = reply.unwrap_or_default().volumes;
     let is_of_postgres = |volume: &str| {
@@ -162,16 +162,42 @@ async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Html {
         let (name, id) = (name_of(it.record.as_ref()), it.id.to_string());
         html! { tr id={ "deleted-" (name) "-" (id) } {
             td { (name) }
-            td { (time(it.deleted_at_ms)) }
+            td { (id) }
+            td { (widgets::moment(it.deleted_at_ms)) }
+            td class="wrap" { (reason(it, volumes)) }
             td { @if it.is_protected { "never" } @else { (time(it.expires_at_ms)) } }
             td { @if let Some(usage) = &it.usage { (Bytes(usage.bytes).to_string()) } }
             td { (it.node) }
-            td class="end" { @if it.record.as_ref().is_some_and(|record| is_trash_name(&record.name)) { code { "volume export " (name) " --id " (id) } } @else if !is_of_postgres(&name) {
+            td class="end" { @if it.record.as_ref().is_some_and(|record| is_trash_name(&record.name)) { (widgets::hint(&format!("nodectl volume export {name} files.tar --id {id}"))) } @else if !is_of_postgres(&name) {
                 (context.button("Undelete", "undelete", &[("volume", name.as_str()), ("id", id.as_str())]))
             } }
         } }
     });
 
-    let table = widgets::table(&["Volume", "Deleted", "Expires", "Size", "Node", ""], "", &mut rows);
+    let table =
+        widgets::table(&["Volume", "ID", "Deleted", "Reason", "Expires", "Size", "Node", ""], "", &mut rows);
     html! { @if !deleted.is_empty() { (section("Trash", html! {}, table)) } }
+}
+
+/// The reason that an entry is in the trash. `volumes` are the live ones.
+fn reason(deleted: &v1::DeletedVolumeView, volumes: &[v1::VolumeView]) -> String {
+    let name = name_of(deleted.record.as_ref());
+    // A move creates its copy before it deletes the original.
+    let is_copy = |live: &&v1::VolumeView| {
+        name_of(live.record.as_ref()) == name
+            && live.node != deleted.node
+            && live.record.as_ref().is_some_and(|record| record.created_at_ms <= deleted.deleted_at_ms)
+    };
+
+    if deleted.record.as_ref().is_some_and(|record| is_trash_name(&record.name)) {
+        format!("Files that an instance had outside its volumes: {}", deleted.paths.join(", "))
+    } else if deleted.is_protected {
+        "Replaced while it was out of reach, so it may have newer data".to_owned()
+    } else if deleted.is_replaced {
+        "Replaced by a restore, an import or an undelete".to_owned()
+    } else if let Some(copy) = volumes.iter().find(is_copy) {
+        format!("Moved to {}", copy.node)
+    } else {
+        "Deleted".to_owned()
+    }
 }
