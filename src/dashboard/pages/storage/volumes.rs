@@ -141,7 +141,7 @@ fn row(
         td class="end" {
             @if is_on && volume.is_some() { (context.button("Back up", "backup-run", &[("volume", name)])) }
             @if let Some(newest) = newest { (backups::restore_button(context, name, newest)) }
-            @if volume.is_some_and(|it| it.path.is_empty() || it.node.is_empty()) {
+            @if volume.is_some_and(|it| it.used_by.is_empty() || it.node.is_empty()) {
                 (context.button("Delete", "volume-remove", &[("volume", name)]))
             } @else if volume.is_some_and(|it| it.node_is_up) && is_down {
                 (context.button("Start empty", "volume-reset", &[("volume", name)]))
