@@ -25,6 +25,8 @@ mod tenants;
 mod topology;
 mod uptests;
 
+pub(crate) use storage::databases::restorable;
+
 use super::builds::Builds;
 use super::client::{Client, decode, encode};
 use super::feed::{Feed, Snapshot};

@@ -4,8 +4,8 @@ use crate::actions::{
     Action, Declared, Form, Outcome, Work, announce, call, number, operate, optional_number,
 };
 use crate::identity::Right::{AppDeployer, Deployer};
-use crate::widgets::{self, local_time};
-use crate::{log_search, states};
+use crate::pages::restorable;
+use crate::{log_search, states, widgets};
 use maud::html;
 use nodectl_model::syntax::quantity::parse_bytes;
 use nodectl_proto::{rpc, v1};
@@ -147,8 +147,7 @@ async fn restore(form: &mut Form) -> Declared {
         form.show(html! {
             @if !archives.problem.is_empty() { p class="banner" { (widgets::prose(&archives.problem)) } }
             @for it in &archives.windows {
-                // The field has whole seconds, and the first one must be within the range.
-                p class="dim" { "Restorable from " (local_time(it.from_ms.next_multiple_of(1000))) " to " (local_time(it.until_ms)) }
+                p class="dim" { (restorable(it.from_ms, Some(it.until_ms))) }
             }
         });
     }

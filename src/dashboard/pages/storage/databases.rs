@@ -207,8 +207,8 @@ fn backups(context: &Context, status: &v1::DatabaseStatus) -> Html {
     let volume = format!("{}/data.{}", status.name, primary.map_or(1, |member| member.slot));
     let actions = html! {
         @if is_postgres {
-            @if backups.latest_restore_ms > 0 && status.may_change {
-                @if backups.enabled { (context.button("Back up", "db-backup", &[("name", status.name.as_str())])) }
+            @if (backups.latest_restore_ms > 0 || backups.is_in_earlier_store) && status.may_change {
+                @if backups.enabled && !backups.is_in_earlier_store { (context.button("Back up", "db-backup", &[("name", status.name.as_str())])) }
                 (context.button("Restore", "db-restore", &[("name", status.name.as_str())]))
             }
         } @else {
@@ -222,15 +222,29 @@ fn backups(context: &Context, status: &v1::DatabaseStatus) -> Html {
         p { (badge(backup_state(status))) " " span class="dim" {
             @if !backups.problem.is_empty() { (prose(&backups.problem)) } @else if backups.enabled && backups.latest_restore_ms > 0 { "continuously" }
         } }
+        @if backups.is_in_earlier_store {
+            p { "The store has changed, and the first full backup there has not finished. The earlier backups can be restored." }
+        }
         @if backups.last_backup_ms > 0 { p { "The last full backup was " (time(backups.last_backup_ms)) "." } }
         @if backups.latest_restore_ms > 0 { p {
-            "Restorable to any time from " (local_time(backups.earliest_restore_ms.next_multiple_of(1000))) " to "
             // A restore first uploads the newest commits.
-            @if backups.enabled && backups.problem.is_empty() { "now" } @else { (local_time(backups.latest_restore_ms)) }
-            ". Restore lists earlier ranges too."
+            @let is_open = backups.enabled && backups.problem.is_empty();
+            (restorable(backups.earliest_restore_ms, (!is_open).then_some(backups.latest_restore_ms)))
+            " Restore lists earlier ranges too."
         } }
     };
     section("Backups", actions, body)
+}
+
+/// The sentence for a range that can be restored. Without `until_ms`, it ends now.
+pub(crate) fn restorable(from_ms: u64, until_ms: Option<u64>) -> Html {
+    // The restore's field has whole seconds, and the first one must be within the range.
+    let first_ms = from_ms.next_multiple_of(1000);
+    html! { @match until_ms {
+        None => { "Restorable to any time from " (local_time(first_ms)) " to now." }
+        Some(until_ms) if until_ms < first_ms + 1000 => { "Restorable to " (local_time(until_ms)) "." }
+        Some(until_ms) => { "Restorable to any time from " (local_time(first_ms)) " to " (local_time(until_ms)) "." }
+    } }
 }
 
 /// Those of `app`, or all if it is empty.
@@ -273,8 +287,22 @@ pub(in crate::pages) fn backup_state(status: &v1::DatabaseStatus) -> State {
     let backups = status.backups.clone().unwrap_or_default();
     match backups.last_backup_ms {
         _ if !backups.problem.is_empty() => (Tone::Failed, "failing"),
+        0 if backups.is_in_earlier_store => (Tone::Changing, "only earlier backups"),
         0 => (Tone::Degraded, "no backup"),
         _ if !backups.enabled => (Tone::Degraded, "off"),
         _ => (Tone::Ready, "backed up"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_within_one_second_is_one_moment() {
+        assert_eq!(
+            restorable(28_100, Some(28_900)).into_string(),
+            "Restorable to <time datetime=\"1970-01-01T00:00:28Z\" data-local>1970-01-01T00:00:28Z</time>."
+        );
     }
 }
