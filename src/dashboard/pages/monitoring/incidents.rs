@@ -96,7 +96,7 @@ fn summary(incident: &v1::Incident, tenant: &str) -> Html {
                 "The cluster"
             }
             ", " (widgets::time(time.from_ms)) ": " (widgets::prose(&incident.summary))
-            @if let Some(mark) = incident.coincided.first() { div class="dim" { "Coincided: " (event(mark)) } }
+            @if let Some(mark) = incident.coincided.first() { div class="dim" { "Likeliest cause: " (event(mark)) } }
         }
     } }
 }
@@ -111,10 +111,10 @@ fn details(context: &Context, app: &str, incident: &v1::Incident) -> Html {
         }
         ul class="lines" {
             @if incident.coincided.is_empty() && incident.new_lines.is_empty() && incident.last_lines.is_empty() {
-                li class="dim" { "No recorded event coincided." }
+                li class="dim" { "Nothing else was recorded at that time." }
             }
-            @for mark in &incident.coincided {
-                li { span class="dim" { "Coincided at " (local_time(mark.at_ms)) ": " } (event(mark)) }
+            @if let Some(mark) = incident.coincided.first() {
+                li { span class="dim" { "Likeliest cause, at " (local_time(mark.at_ms)) ": " } (event(mark)) }
             }
             @for line in &incident.new_lines { (new_line(line)) }
             @for path in &incident.paths {
@@ -134,7 +134,20 @@ fn details(context: &Context, app: &str, incident: &v1::Incident) -> Html {
             p class="dim" { "The last lines of " (incident.last_lines_of) ":" }
             pre class="output" tabindex="0" { (incident.last_lines.join("\n")) }
         }
+        (other_events(incident))
     } }
+}
+
+/// The events besides the likeliest cause, folded and in the order of time.
+fn other_events(incident: &v1::Incident) -> Html {
+    let mut marks: Vec<&v1::HistoryMark> = incident.coincided.iter().skip(1).collect();
+    marks.sort_by_key(|mark| mark.at_ms);
+    html! { @if !marks.is_empty() { details {
+        summary { (widgets::plural(marks.len(), "other event")) " of that time" }
+        ul class="lines" { @for mark in &marks {
+            li { span class="dim" { (local_time(mark.at_ms)) ": " } (event(mark)) }
+        } }
+    } } }
 }
 
 fn controls(app: &str, incident: &v1::Incident) -> Html {
