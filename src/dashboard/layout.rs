@@ -10,16 +10,14 @@ use std::collections::BTreeSet;
 type Pages = &'static [(&'static str, &'static str)];
 
 /// An item opens its first page, and a second menu leads to its others.
-const NAVIGATION: [(&str, Pages); 7] = [
+const NAVIGATION: [(&str, Pages); 8] = [
     ("Overview", &[("", "Overview")]),
     ("Apps", &[("apps", "Apps")]),
     ("Databases", &[("databases", "Databases")]),
     ("Volumes", &[("volumes", "Volumes")]),
     ("Nodes", &[("nodes", "Nodes")]),
-    (
-        "Activity",
-        &[("activity", "Events"), ("alerts", "Alerts"), ("operations", "Operations"), ("audit", "Audit log")],
-    ),
+    ("Alerts", &[("alerts", "Alerts")]),
+    ("Activity", &[("activity", "Events"), ("operations", "Operations"), ("audit", "Audit log")]),
     (
         "Settings",
         &[

@@ -15,7 +15,7 @@ const TABS: [(&str, &str); 14] = [
     ("incidents", "Incidents"),
     ("logs", "Logs"),
     ("releases", "Deploys"),
-    ("config", "Config"),
+    ("config", "Variables"),
     ("routes", "Domains"),
     ("settings", "Settings"),
     ("volumes", "Volumes"),

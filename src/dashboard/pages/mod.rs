@@ -4,6 +4,7 @@ mod access;
 mod app;
 mod apps;
 mod config;
+mod controls;
 mod dependencies;
 mod jobs;
 mod monitoring;

@@ -140,7 +140,7 @@ fn app_fields(last: &Fields, default_name: &str) -> Html {
                     placeholder="the image's";
             }
         }
-        (textarea("Plain variables", "env", last.get("env"), "KEY=value, one a line. Add secrets on the app's Config tab.", false))
+        (textarea("Plain variables", "env", last.get("env"), "KEY=value, one a line. Add secrets on the app's Variables tab.", false))
     }
 }
 

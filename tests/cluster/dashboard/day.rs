@@ -49,7 +49,7 @@ fn a_deployer_needs_no_terminal() {
         day.log_in(&["--role", "administrator"]);
         day.sets_the_store(&directory.path().join("store"));
         day.log_in(&["--tenant", "default", "--role", "deployer"]);
-        day.browser.until("return document.querySelectorAll('.top nav a').length === 6");
+        day.browser.until("return document.querySelectorAll('.top nav a').length === 7");
 
         let url = format!("http://{forge}/cgi-bin/git/shop");
         day.builds_without_its_page(&url, &directory.path().join("open"));

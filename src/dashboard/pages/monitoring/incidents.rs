@@ -15,7 +15,7 @@ const MARGIN_MS: u64 = 600_000;
 const CONTROLS: [(&[&str], &str, &str); 9] = [
     (&["deploy", "setting", "probe", "crash"], "Roll back", "apps/APP?tab=releases"),
     (&["oom-kill", "cpu-throttling"], "Raise its limits", "apps/APP?tab=settings"),
-    (&["traffic"], "Block clients", "apps/APP?tab=routes"),
+    (&["traffic"], "See its clients", "apps/APP?tab=requests"),
     (&["traffic", "scale", "stop"], "Scale or start it", "apps/APP"),
     (&["database"], "See its databases", "databases?q=APP"),
     (&["unrouted", "certificate"], "Change its domains", "apps/APP?tab=routes"),
@@ -157,7 +157,7 @@ fn controls(app: &str, incident: &v1::Incident) -> Html {
         @for (_, label, page) in CONTROLS.iter().filter(|(kinds, ..)| has_event(kinds)) {
             a class="button" href={ "/ui/" (page.replace("APP", app)) } { (label) } " "
         }
-        @if incident.errors > 0 { a class="button" href={ "/ui/apps/" (app) "?tab=routes" } { "Start maintenance" } }
+        @if incident.errors > 0 { a class="button" href={ "/ui/apps/" (app) "?tab=settings" } { "Start maintenance" } }
     } }
 }
 

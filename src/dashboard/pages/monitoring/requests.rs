@@ -2,7 +2,7 @@
 
 use super::period::Period;
 use crate::client::READ_TIMEOUT;
-use crate::pages::Context;
+use crate::pages::{Context, controls};
 use crate::states::{self, Tone};
 use crate::widgets::{self, input, local_time, number, section};
 use futures_util::TryStreamExt;
@@ -41,8 +41,9 @@ pub(in crate::pages) async fn render(context: &Context, status: &v1::AppStatus) 
         }
     };
 
+    let blocked = controls::blocked_clients(context, app).await;
     let filters = section(period.title(), period.links(context, &FILTERS), form(context, &instances));
-    (format!("nodectl logs {app} --access {}", period.flags()), vec![filters, first, second])
+    (format!("nodectl logs {app} --access {}", period.flags()), vec![filters, first, second, blocked])
 }
 
 fn request(context: &Context, app: &str, period: Period) -> Result<v1::RequestHistoryRequest, Status> {
