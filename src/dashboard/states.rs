@@ -45,6 +45,12 @@ pub(super) fn spec(status: &v1::AppStatus) -> Option<&v1::AppSpec> {
     status.release.as_ref()?.spec.as_ref()
 }
 
+/// Empty if the app was deployed without one.
+pub(super) fn environment(status: &v1::AppStatus) -> &str {
+    let environment = spec(status).and_then(|spec| spec.metadata.as_ref()?.environment.as_ref());
+    environment.map_or("", |it| &it.name)
+}
+
 pub(super) fn is_stopped(status: &v1::AppStatus) -> bool {
     status.app.as_ref().is_some_and(|app| app.stopped)
 }

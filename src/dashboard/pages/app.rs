@@ -109,6 +109,9 @@ fn heading(context: &Context, status: &v1::AppStatus, target: &str) -> Html {
         (widgets::app_badge(status))
         @if wanted > 0 { span { (ready) " of " (wanted) " ready" } }
         @if let Some(release) = &status.release { span { "v" (release.number) } }
+        @if !states::environment(status).is_empty() {
+            a href={ (widgets::url(&format!("apps/{app}"), &[("tab", "settings")])) "#reach" } { (states::environment(status)) }
+        }
         @if states::is_private(status) { span { "private" } }
         @if let Some(url) = status.urls.first() { (widgets::external_link(url, url)) }
     };

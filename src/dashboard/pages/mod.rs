@@ -14,6 +14,7 @@ mod operations;
 mod overview;
 mod project;
 pub(crate) mod projects;
+mod reach;
 mod releases;
 mod rollout;
 mod routes;

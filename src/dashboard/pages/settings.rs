@@ -29,6 +29,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Htm
     vec![
         section("Processes", html! {}, processes(context, status)),
         databases::of_app(context, app).await,
+        super::reach::render(context, status),
         section("Edits", actions, edits),
         super::controls::maintenance(context, status),
         section("Stop or remove", ending, html! {}),
