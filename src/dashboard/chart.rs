@@ -41,7 +41,7 @@ impl Unit {
         match self {
             Unit::Rate => number(value) + "/s",
             Unit::Milliseconds => number(value) + " ms",
-            Unit::Millicores => number(value) + "m",
+            Unit::Millicores => crate::widgets::cores(value),
             Unit::Bytes => Bytes(value as u64).to_string(),
             Unit::Count => number(value),
         }
@@ -177,8 +177,8 @@ mod tests {
         for expected in [
             "[100,110,120,500]",
             "[20.0,20.0,null,20.0]",
-            "CPU, peak 20m",
-            "limit 500m",
+            "CPU, peak 0.02 cores",
+            "limit 0.5 cores",
             "[3.0,3.0,null,null]",
             "[3.0,3.0,null,3.0]",
         ] {

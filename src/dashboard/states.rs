@@ -144,7 +144,7 @@ pub(super) fn node(node: &v1::Node) -> State {
         v1::NodeStatus::Down => (Tone::Failed, "down"),
         _ if is_unreachable => (Tone::Failed, "unreachable"),
         _ if node.draining => (Tone::Changing, "draining"),
-        _ if node.cordoned => (Tone::Degraded, "cordoned"),
+        _ if node.cordoned => (Tone::Degraded, "no new instances"),
         v1::NodeStatus::Up => (Tone::Ready, "up"),
     }
 }

@@ -250,6 +250,12 @@ pub(super) fn number(value: f64) -> String {
     if decimals == 0 { text } else { text.trim_end_matches('0').trim_end_matches('.').to_owned() }
 }
 
+/// Such as `0.1 cores`.
+pub(super) fn cores(milli: f64) -> String {
+    let amount = number(milli / 1000.0);
+    format!("{amount} {}", if amount == "1" { "core" } else { "cores" })
+}
+
 pub(super) fn differences(differences: &[v1::PlanDifference]) -> Html {
     let value = |value: &Option<String>, origin: &Option<String>| {
         html! {

@@ -155,7 +155,8 @@ class Chart {
     const index = left < 0 ? values.findLastIndex((value) => value !== null) : (this.indexNear(this.plot.posToIdx(left), at) ?? -1);
     const value = values[index] ?? null;
 
-    const number = Object.assign(document.createElement("b"), { textContent: value === null ? "no data" : formatValue(value, unit) });
+    const text = value === null ? "no data" : formatValue(value, unit) + (unit === "millicores" ? " cores" : "");
+    const number = Object.assign(document.createElement("b"), { textContent: text });
     if (left < 0 && value === null) this.reading.replaceChildren();
     else this.reading.replaceChildren(number, ` at ${formatTime(this.axis.times[index] ?? at)}`);
   }

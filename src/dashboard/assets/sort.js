@@ -10,7 +10,7 @@ const TONES = ["failed", "degraded", "changing", "stopped", "ready"];
 const QUANTITY = /^(\d+(?:\.\d+)?) ?([A-Za-z%]*)(?:\/s)?(?:$|[ ,])/;
 /** @type {Record<string, number>} */
 const FACTORS = {
-  "": 1, "%": 1, "of": 1, "m": 1e-3, "k": 1e3,
+  "": 1, "%": 1, "of": 1, "core": 1, "cores": 1, "k": 1e3,
   "B": 1, "kB": 1e3, "KB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12,
   "KiB": 2 ** 10, "MiB": 2 ** 20, "GiB": 2 ** 30, "TiB": 2 ** 40,
   "ms": 1e-3, "s": 1, "min": 60, "h": 3600, "d": 86_400,

@@ -7,12 +7,11 @@ const MINUTE_MS = 60_000;
 
 /**
  * The suffixes of each unit, in steps of 1,000.
- * @type {Record<Unit, string[]>}
+ * @type {Record<Exclude<Unit, "millicores">, string[]>}
  */
 const SUFFIXES = {
   rate: ["/s", "k/s"],
   milliseconds: [" ms", " s"],
-  millicores: ["m"],
   bytes: [" B", " kB", " MB", " GB", " TB"],
   count: [""],
 };
@@ -22,6 +21,9 @@ const SUFFIXES = {
  * @param {Unit} unit
  */
 export function formatValue(value, unit) {
+  // A suffix would not fit beside the axis.
+  if (unit === "millicores") return String(Number((value / 1000).toPrecision(2)));
+
   const suffixes = SUFFIXES[unit];
   const power = Math.max(0, suffixes.findLastIndex((_, index) => value >= 1000 ** index));
   const scaled = value / 1000 ** power;

@@ -28,8 +28,8 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Html 
         html! { tr id={ "variable-" (it.variable) } {
             td { code { (it.variable) } }
             // For a secret, the API sends only its name and version.
-            td class="wrap" { @if it.is_secret { span class="dim" { (it.value) } } @else { code { (it.value) } } }
-            td { @if it.origin == "config set" { "set on the app" } @else { (it.origin) } @if it.pending { " " (badge((Tone::Changing, "not deployed"))) } }
+            td class="wrap" { @if it.is_secret { span class="dim" title=(it.value) { "secret" } } @else { code { (it.value) } } }
+            td { (describe_origin(&it.origin)) @if it.pending { " " (badge((Tone::Changing, "not deployed"))) } }
             td class="end" {
                 // The app that publishes a variable, or the database, decides its value.
                 @if !it.origin.starts_with("dependency ") {
@@ -46,5 +46,16 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Html 
         (widgets::message(&warnings.join("\n")))
         (widgets::table(&["Variable", "Value", "Origin", ""], "No variables.", &mut rows))
         (widgets::list(&notes))
+    }
+}
+
+/// The API's names are those of the CLI and the manifest, which a user of the dashboard may never have seen.
+fn describe_origin(origin: &str) -> String {
+    match (origin, origin.split_once(' ')) {
+        ("config set", _) => "set on the app".to_owned(),
+        ("[env]", _) => "deployed with the app".to_owned(),
+        (_, Some(("set", name))) => format!("shared set {name}"),
+        (_, Some(("dependency", name))) => format!("from {name}"),
+        _ => origin.to_owned(),
     }
 }

@@ -127,8 +127,8 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     let of_node = [("node", name)];
     let actions = html! {
         @if node.cordoned || node.draining {
-            (context.button("Uncordon", "uncordon", &of_node))
-        } @else { (context.button("Cordon", "cordon", &of_node)) }
+            (context.button("Allow new instances", "uncordon", &of_node))
+        } @else { (context.button("Stop new instances", "cordon", &of_node)) }
         @if !node.draining { (context.button("Drain", "drain", &of_node)) }
         @if node.status() == v1::NodeStatus::Down {
             (context.button("Remove", "node-remove", &of_node))

@@ -5,7 +5,6 @@ use super::storage::databases;
 use crate::states;
 use crate::widgets::{self, Bytes, section};
 use maud::{Html, html};
-use nodectl_model::resources::Cpu;
 use nodectl_proto::v1;
 
 pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Html> {
@@ -13,13 +12,13 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Htm
     let of_app = [("app", app)];
     // After a failed first deploy, an edit starts from the release that failed.
     let actions = html! { @if status.deployment.is_some() {
-        (context.button("Change any key", "settings", &of_app))
-        (context.button("Reset a key", "settings-unset", &of_app))
+        (context.button("Change any setting", "settings", &of_app))
+        (context.button("Reset a setting", "settings-unset", &of_app))
         (context.button("Export", "export", &of_app))
     } };
     let edits = html! {
         @if !status.edits.is_empty() { (widgets::list(&status.edits)) }
-        p class="empty" { "An edit outlasts deploys and rollbacks, until the manifest changes that key." }
+        p class="empty" { "A setting that you change here stays through deploys and rollbacks, until the app's own file changes it." }
     };
 
     let ending = html! {
@@ -30,7 +29,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Htm
         section("Processes", html! {}, processes(context, status)),
         databases::of_app(context, app).await,
         super::reach::render(context, status),
-        section("Edits", actions, edits),
+        section("Changed settings", actions, edits),
         super::controls::maintenance(context, status),
         section("Stop or remove", ending, html! {}),
     ]
@@ -48,10 +47,10 @@ fn processes(context: &Context, status: &v1::AppStatus) -> Html {
             td { (name) }
             td { @if let Some(process) = process {
                 (process.wanted)
-                @if it.autoscale.is_some() { @if process.count_from == "scale" { " (held; autoscaling is suspended)" } @else { " (autoscaled)" } }
+                @if it.autoscale.is_some() { @if process.count_from == "scale" { " (set by hand; autoscaling is paused)" } @else { " (autoscaled)" } }
             } }
             td { (Bytes(it.memory_bytes).to_string()) }
-            td { (Cpu(it.cpu_milli).to_string()) }
+            td { (widgets::cores(it.cpu_milli as f64)) }
             td { @if let Some(port) = it.port { (port) } }
             td class="wrap" {
                 @match &it.command {

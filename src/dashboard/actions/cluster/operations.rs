@@ -17,21 +17,29 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 fn cordon(form: &mut Form) -> Declared {
-    Ok(set_mode(form.subject("Cordon", "node", "node cordon"), true, None, "Cordoned"))
+    let node = form.subject("Stop new instances", "node", "node cordon");
+    form.title = format!("Stop new instances on {node}");
+    Ok(set_mode(&node, true, None, format!("{node} gets no new instances.")))
 }
 
 fn uncordon(form: &mut Form) -> Declared {
-    Ok(set_mode(form.subject("Uncordon", "node", "node uncordon"), false, Some(false), "Uncordoned"))
+    let node = form.subject("Allow new instances", "node", "node uncordon");
+    form.title = format!("Allow new instances on {node}");
+    Ok(set_mode(&node, false, Some(false), format!("{node} accepts instances again.")))
 }
 
 fn drain(form: &mut Form) -> Declared {
-    Ok(set_mode(form.subject("Drain", "node", "node drain"), true, Some(true), "Draining"))
+    let node = form.subject("Drain", "node", "node drain");
+    Ok(set_mode(&node, true, Some(true), format!("Draining {node}.")))
 }
 
-fn set_mode(node: String, is_cordoned: bool, draining: Option<bool>, done: &str) -> Work {
-    let message = format!("{done} {node}.");
-    let request =
-        v1::SetNodeModeRequest { node, cordoned: Some(is_cordoned), draining, ..Default::default() };
+fn set_mode(node: &str, is_cordoned: bool, draining: Option<bool>, message: String) -> Work {
+    let request = v1::SetNodeModeRequest {
+        node: node.to_owned(),
+        cordoned: Some(is_cordoned),
+        draining,
+        ..Default::default()
+    };
     announce(rpc::nodes::SET_MODE, request, message)
 }
 

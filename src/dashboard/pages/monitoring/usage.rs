@@ -80,7 +80,7 @@ pub(in crate::pages) async fn node_charts(
 
     let note = html! {
         "The charts show the whole machine. Instances reserve "
-        (reserved.cpu_milli) "m CPU and " (Bytes(reserved.memory_bytes)) " memory."
+        (widgets::cores(reserved.cpu_milli as f64)) " and " (Bytes(reserved.memory_bytes)) " of memory."
         @if let Err(error) = &disk { " The disk's capacity is unknown: " (error.message()) "." }
     };
     let request = v1::UsageHistoryRequest { node: node.name.clone(), ..Default::default() };
