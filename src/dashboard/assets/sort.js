@@ -25,6 +25,7 @@ export function prepareTables(root) {
   for (const table of root.querySelectorAll("table")) {
     const rows = [...(table.tBodies[0]?.rows ?? [])];
     const headers = headersOf(table);
+    if (table.querySelector("td.end button")) stack(table, rows, headers);
     // A row that spans columns belongs to the one above it.
     if (rows.length < 2 || rows.some((row) => row.cells.length !== headers.length)) continue;
 
@@ -35,6 +36,21 @@ export function prepareTables(root) {
       header.append(button);
     }
     sort(table);
+  }
+}
+
+/**
+ * On a phone, a table's pinned buttons would cover its columns. Each row becomes a few lines there, and so each cell
+ * needs its column's name.
+ * @param {HTMLTableElement} table
+ * @param {HTMLTableRowElement[]} rows
+ * @param {HTMLTableCellElement[]} headers
+ */
+function stack(table, rows, headers) {
+  table.classList.add("stacked");
+  for (const cell of rows.flatMap((row) => [...row.cells].slice(1))) {
+    cell.dataset.column = headers[cell.cellIndex]?.textContent ?? "";
+    cell.classList.toggle("blank-cell", !cell.textContent?.trim());
   }
 }
 
