@@ -99,6 +99,13 @@ impl Builds {
         self.of(context).into_iter().find(|build| build.id == id)
     }
 
+    /// Forgets an ended build of the viewer.
+    pub fn dismiss(&self, context: &Context, id: &str) {
+        if let Some(builds) = self.lock().get_mut(&owner(context)) {
+            builds.retain(|build| build.id != id || build.is_running());
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, ByOwner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

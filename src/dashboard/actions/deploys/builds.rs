@@ -24,6 +24,7 @@ use tonic::body::Body;
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new("build-cancel", AppDeployer, cancel).without_dry_run().destructive(),
+    Action::new("build-dismiss", AppDeployer, dismiss).without_dry_run(),
     Action::new("build-result", AppDeployer, result).without_dry_run(),
 ];
 
@@ -141,6 +142,17 @@ fn cancel(form: &mut Form) -> Declared {
         let cancel = build.cancel.as_ref().filter(|_| build.is_running());
         cancel.ok_or_else(|| Status::failed_precondition("the build can no longer be cancelled"))?.cancel();
         Ok(respond(&context, Ok(Outcome::Done("Cancelling the deploy.".to_owned()))))
+    })))
+}
+
+fn dismiss(form: &mut Form) -> Declared {
+    let context = form.context();
+    let build = find(form)?;
+    form.name("Dismiss", &format!("the deploy of {}", build.app), "");
+    form.note("Removes this notice, with its output and the values of its form.");
+    Ok(Work::Steps(Box::pin(async move {
+        context.builds.dismiss(&context, &build.id);
+        Ok(respond(&context, Ok(Outcome::Done("Dismissed.".to_owned()))))
     })))
 }
 

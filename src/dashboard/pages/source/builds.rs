@@ -61,7 +61,10 @@ pub(in crate::pages) fn notices(context: &Context, app: &str) -> Html {
             }
         }
     });
-    html! { @for build in &builds { p class="banner" id={ "build-" (build.id) } { (line(build)) } } }
+    html! { @for build in &builds { p class="banner" id={ "build-" (build.id) } {
+        (line(build))
+        @if !build.is_running() { " " (context.button("Dismiss", "build-dismiss", &[("id", build.id.as_str())])) }
+    } } }
 }
 
 /// All of the viewer's builds that are kept. Empty if there are none.
