@@ -5,6 +5,7 @@ use super::{Context, Page, app, overview, topology};
 use crate::states::{self, Tone};
 use crate::widgets::{self, Bytes, badge, link, meter, plural, section};
 use maud::{Html, html};
+use nodectl_model::cluster::condition::Kind;
 use nodectl_proto::{rpc, v1};
 
 /// The node's role and reservations.
@@ -55,12 +56,32 @@ pub(super) fn list(context: &Context) -> Page {
         (survival("node", cluster.and_then(|it| it.any_node.as_ref())))
         (survival("zone", cluster.and_then(|it| it.any_zone.as_ref())))
     } };
+    let actions = html! { (widgets::filter("Filter nodes", context.field("q"))) (context.button("Add node", "node-add", &[])) };
     let parts = vec![
-        widgets::heading("Nodes", html! {}, widgets::filter("Filter nodes", context.field("q"))),
+        widgets::heading("Nodes", html! {}, actions),
+        stranded_volumes(context),
         widgets::table(&columns, "No node matches the filter.", &mut rows),
         section("Fault tolerance", html! {}, tolerance),
     ];
     Page::new("Nodes", "nodectl node ls", parts)
+}
+
+/// The volumes of removed nodes, and the way to get their apps back. Empty without any.
+fn stranded_volumes(context: &Context) -> Html {
+    let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
+    let stranded: Vec<_> = conditions.filter(|it| it.kind == Kind::VolumeStranded.as_str()).collect();
+    if stranded.is_empty() {
+        return html! {};
+    }
+
+    let body = html! {
+        p { "Their apps stay down until you restore these volumes, or delete them under " a href="/ui/volumes" { "Volumes" } "." }
+        ul class="attention" { @for it in stranded.iter().take(widgets::ROWS_MAX) {
+            li { (badge((Tone::Failed, "stranded"))) div { (widgets::prose(&it.message)) } }
+        } }
+        (widgets::omitted(stranded.len(), widgets::ROWS_MAX))
+    };
+    section("Volumes of removed nodes", context.button("Restore from backups", "restore-lost", &[]), body)
 }
 
 fn survival(unit: &str, survival: Option<&v1::Survival>) -> Html {
@@ -112,7 +133,10 @@ fn interruption(it: &v1::Interruption) -> String {
 
 pub(super) async fn render(context: &Context, name: &str) -> Page {
     let Some(node) = context.nodes().into_values().find(|node| node.name == name) else {
-        return Page::not_found(&format!("There is no node {name}."));
+        // The page of a node that was just removed may still be open, and linked from its alerts.
+        let mut page = Page::not_found(&format!("There is no node {name}."));
+        page.parts.push(stranded_volumes(context));
+        return page;
     };
 
     let facts = html! {
@@ -131,6 +155,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         } @else { (context.button("Stop new instances", "cordon", &of_node)) }
         @if !node.draining { (context.button("Drain", "drain", &of_node)) }
         @if node.status() == v1::NodeStatus::Down {
+            (context.button("Restore its volumes", "restore-lost", &of_node))
             (context.button("Remove", "node-remove", &of_node))
         } @else {
             (context.button("Reboot", "node-reboot", &of_node))

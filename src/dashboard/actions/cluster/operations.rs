@@ -2,9 +2,13 @@
 
 use crate::actions::{Action, Declared, Form, Outcome, Work, announce, call, operate};
 use crate::identity::Right::{Administrator, Deployer};
+use crate::sign_in::copyable;
+use crate::widgets;
+use maud::html;
 use nodectl_proto::{rpc, v1};
 
 pub(super) const ACTIONS: &[Action] = &[
+    Action::new("node-add", Administrator, add_node).without_dry_run(),
     Action::new("cordon", Administrator, cordon).urgent(),
     Action::new("uncordon", Administrator, uncordon),
     Action::new("drain", Administrator, drain).destructive(),
@@ -15,6 +19,31 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("operation-abandon", Deployer, abandon).destructive().urgent(),
     Action::new("operation-resume", Deployer, resume),
 ];
+
+fn add_node(form: &mut Form) -> Declared {
+    form.name("Create a token", "for a new node", "user token add");
+    form.title = "Add a node".to_owned();
+    let kind = form.input("kind", "Role").among(&["worker", "server"]).option("--kind");
+    form.option("--uses", "1");
+    form.note("A worker only runs apps. A server also keeps the cluster's state; three of them survive the loss of one.");
+
+    let kind = if kind == "server" { v1::TokenKind::Server } else { v1::TokenKind::Worker };
+    let request = v1::CreateTokenRequest { kind: kind.into(), uses: Some(1), ..Default::default() };
+    Ok(call(rpc::tokens::CREATE, request, |reply| {
+        let command =
+            format!("sudo nodectl join {} --token {} --service", reply.addresses.join(","), reply.token);
+        let expires_at_ms = reply.record.and_then(|record| record.expires_at_ms);
+        let body = html! {
+            p { "Install nodectl on the new machine, and run this there:" }
+            (copyable(&command))
+            p class="dim" {
+                "It is shown only now, and works once"
+                @if let Some(at_ms) = expires_at_ms { ", until " (widgets::local_time(at_ms)) } "."
+            }
+        };
+        Outcome::report("Add a node", body)
+    }))
+}
 
 fn cordon(form: &mut Form) -> Declared {
     let node = form.subject("Stop new instances", "node", "node cordon");

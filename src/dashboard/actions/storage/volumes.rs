@@ -1,7 +1,7 @@
 //! Backups, restores and drills, and the deletion and return of a volume.
 
 use crate::actions::{Action, Declared, Form, Outcome, call, change, optional_number};
-use crate::identity::Right::AppDeployer;
+use crate::identity::Right::{Administrator, AppDeployer};
 use crate::widgets::plural;
 use nodectl_proto::{rpc, v1};
 
@@ -10,6 +10,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("backup-verify", AppDeployer, verify).without_dry_run(),
     Action::new("drill", AppDeployer, drill).without_dry_run(),
     Action::new("restore", AppDeployer, restore).destructive(),
+    Action::new("restore-lost", Administrator, restore_lost).destructive(),
     Action::new("volume-remove", AppDeployer, remove).destructive(),
     Action::new("volume-reset", AppDeployer, reset).destructive(),
     Action::new("undelete", AppDeployer, undelete),
@@ -57,6 +58,22 @@ fn restore(form: &mut Form) -> Declared {
     };
     form.option("--id", &request.backup_id);
     Ok(call(rpc::backups::RESTORE, request, queued))
+}
+
+/// Without the parameter `node`, it covers every node that is down or was removed.
+fn restore_lost(form: &mut Form) -> Declared {
+    let lost_node = form.parameter("node");
+    let owner = if lost_node.is_empty() { "lost nodes" } else { &lost_node };
+    form.name("Restore", &format!("the volumes of {owner}"), "backups restore");
+    form.flag("--lost", lost_node.is_empty());
+    form.option("--lost", &lost_node);
+
+    let ignore_space = form.consent("--ignore-space", "Try although the data seems not to fit");
+    let request = v1::RestoreBackupRequest { lost: true, lost_node, ignore_space, ..Default::default() };
+    Ok(call(rpc::backups::RESTORE, request, |reply| {
+        let restores = plural(reply.operations.len(), "restore");
+        Outcome::Moved(format!("Started {restores}."), "/ui/volumes".to_owned())
+    }))
 }
 
 fn remove(form: &mut Form) -> Declared {
