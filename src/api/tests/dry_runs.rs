@@ -99,7 +99,10 @@ async fn dry_run_of_a_drain_names_the_volume_that_moves_and_the_app_that_restart
     world.deployed("app = 'shop'\n[process.web]\nvolumes = ['data:/data']").await;
     let drain = v1::SetNodeModeRequest { node: "node-1".into(), draining: Some(true), ..Default::default() };
     let alone = dry_run(&world, rpc::nodes::SET_MODE, drain.clone()).await.unwrap();
-    assert_eq!(alone.effects, ["Node node-1 is drained."]);
+    assert_eq!(
+        alone.effects,
+        ["Node node-1 gets no new instances, and hands those that can move to other nodes."]
+    );
 
     let name = NodeName::new("node-2").unwrap();
     world.propose(Action::RegisterNode(NodeFacts { id: NodeId(2), name, raft_id: None, ..node_facts() }));
@@ -108,7 +111,7 @@ async fn dry_run_of_a_drain_names_the_volume_that_moves_and_the_app_that_restart
         [
             "Volume shop/data.1 moves to another node, if one has the space.",
             "Restarts the instances of shop that mount shop/data.1.",
-            "Node node-1 is drained.",
+            "Node node-1 gets no new instances, and hands those that can move to other nodes.",
         ]
     );
 }

@@ -1,6 +1,6 @@
 //! The Nodes and Cluster services.
 
-use crate::public::dry_runs::{forecast, stored_work};
+use crate::public::dry_runs::{forecast, listed, stored_work};
 use crate::{Api, Fault, StoreError, View};
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Attribute;
@@ -8,6 +8,7 @@ use nodectl_model::cluster::addresses::DETECTED_LABEL;
 use nodectl_model::cluster::disposable;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{Action, Reply};
+use nodectl_model::finding::code;
 use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::serving::{ADDRESS_LABEL, parse_addresses};
 use nodectl_model::instance::Instance;
@@ -122,6 +123,11 @@ impl v1::nodes_server::Nodes for Api {
 
         let losses = view.state.losses(&Removal::Node(node), view.state.now);
         forecast::add_findings(&losses);
+        forecast::set_summary(format!("Removes node {} from the cluster for good.", found.name));
+        let stranded = losses.iter().filter(|finding| finding.code == code::STRANDED_VOLUME);
+        forecast::add_losses(listed(stranded.map(|finding| &finding.subject)).map(|names| {
+            format!("Strands the data of {names} on its disk. Whatever needs that data stays down until you restore it.")
+        }));
         // `apply` refuses to remove a node that is up, whatever the consent.
         let may_go = request.leaving || found.status != NodeStatus::Up;
         if may_go

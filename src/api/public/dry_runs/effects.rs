@@ -6,6 +6,7 @@ use crate::auth;
 use crate::public::workloads::rollout::plan::{image_difference, to_plan_differences};
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::differences;
+use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::app::{App, Deployment, Release, Stage};
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessName, ReleaseNumber};
@@ -199,6 +200,7 @@ impl Change {
             }
         }
 
+        let app = app_name(key);
         let mut effects = Vec::new();
         for (process, [before, after]) in processes {
             let ended = before.difference(&after).count();
@@ -208,7 +210,7 @@ impl Change {
                 [("Replaces", replaced), ("Stops", ended - replaced), ("Starts", started - replaced)]
             {
                 let noun = if count == 1 { "instance" } else { "instances" };
-                effects.extend((count > 0).then(|| format!("{verb} {count} {noun} of {key}/{process}.")));
+                effects.extend((count > 0).then(|| format!("{verb} {count} {noun} of {app}/{process}.")));
             }
         }
         effects
@@ -282,7 +284,7 @@ impl Change {
         let nodes = changed.iter().filter_map(|id| self.after.nodes.get(id));
         let describe = |node: &Arc<Node>| {
             let effect = match (node.draining, node.cordoned) {
-                (true, _) => "is drained",
+                (true, _) => "gets no new instances, and hands those that can move to other nodes",
                 (false, true) => "gets no new instances",
                 (false, false) => "accepts instances",
             };
@@ -295,9 +297,9 @@ impl Change {
             effects.push(format!("Node {} is removed from the cluster.", node.name));
             effects.extend(keys_on_disk(node));
             let volumes = self.before.volumes_on(node.id);
-            effects.extend(
-                volumes.map(|record| format!("The data of volume {} stays on its disk.", record.key)),
-            );
+            effects.extend(volumes.map(|record| {
+                format!("The copy of volume {} on its disk is out of reach.", volume_name(&record.key))
+            }));
         }
         effects.retain(|_| auth::is_administrator());
         effects
@@ -334,6 +336,16 @@ impl Change {
         }
         effects
     }
+}
+
+/// With its tenant, unless that is the call's. The work on a node affects the apps of all tenants.
+pub(super) fn app_name(key: &AppKey) -> String {
+    let is_own = auth::current().is_none_or(|call| call.tenant == key.tenant);
+    if is_own { key.to_string() } else { format!("{}/{}", key.tenant, key.app) }
+}
+
+pub(super) fn volume_name(key: &VolumeKey) -> String {
+    format!("{}/{}.{}", app_name(&key.app), key.name, key.slot)
 }
 
 /// For a server that is removed.

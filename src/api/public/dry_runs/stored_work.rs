@@ -1,10 +1,12 @@
 //! Describes stored operations and queued restores from their records, which are all that the leader acts on.
 
+use super::effects::{app_name, volume_name};
 use super::forecast::Effect;
 use crate::auth;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::backup::Subject;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::database::origin::Point;
 use nodectl_model::ids::{AppKey, NodeId};
@@ -35,7 +37,7 @@ pub(crate) fn of_operation(state: &ClusterState, operation: &Operation) -> Vec<E
             Vec::from_iter(backup.map(|_| Effect::side(format!("Backs up project {} first.", plan.name))))
         }
         Plan::NodeRestart(plan) => plain(of_restart(state, plan)),
-        Plan::NodeLeave(plan) => plain(of_leave(state, plan)),
+        Plan::NodeLeave(plan) => of_leave(state, plan),
         Plan::VolumeMove(plan) => plain(of_move(plan)),
         // `DataRollbacks/Plan` has its sentences.
         Plan::DataRollback(_) => Vec::new(),
@@ -51,7 +53,12 @@ pub(crate) fn of_backup_task(state: &ClusterState, task: &Task) -> Vec<Effect> {
             let ids = listed(ids.iter().map(|id| format!("{id:.8}"))).unwrap_or_default();
             vec![Effect::loss(format!("Deletes these backups of {subject} for good: {ids}."))]
         }
-        Task::BackUp(_) | Task::Verify(_) | Task::VerifyDatabase(_) => Vec::new(),
+        Task::BackUp(subjects) => {
+            // The cluster's state joins only if it has changed, which must not change the fingerprint.
+            let volumes = listed(subjects.iter().filter_map(Subject::volume).map(volume_name));
+            plain(volumes.map(|volumes| format!("Backs up {volumes}.")))
+        }
+        Task::Verify(_) | Task::VerifyDatabase(_) => Vec::new(),
     }
 }
 
@@ -85,7 +92,7 @@ fn restarts_for(state: &ClusterState, volume: &VolumeKey) -> Option<String> {
     let mut users: BTreeSet<AppKey> = state.sharers_of(volume).iter().map(|app| app.key.clone()).collect();
     users.insert(volume.app.clone());
     users.retain(|key| state.app(key).is_some_and(|app| !app.stopped));
-    visible(users).map(|apps| format!("Restarts the instances of {apps} that mount {volume}."))
+    visible(users).map(|apps| format!("Restarts the instances of {apps} that mount {}.", volume_name(volume)))
 }
 
 /// The moves of data that the leader starts for a drain. The scheduler's simulation has none of them.
@@ -95,12 +102,16 @@ pub(crate) fn of_drain(state: &ClusterState, node: &Node) -> Vec<Effect> {
 
     let mut effects = Vec::new();
     for record in groups.iter().flat_map(|group| &group.volumes) {
-        effects.push(format!("Volume {} moves to another node, if one has the space.", record.key));
+        effects.push(format!(
+            "Volume {} moves to another node, if one has the space.",
+            volume_name(&record.key)
+        ));
         effects.extend(restarts_for(state, &record.key));
     }
     for database in relocation::databases_on(state, node.id) {
         if relocation::obstacle(state, database, node.id).is_none() {
-            effects.push(format!("The member of database {} moves to another node.", database.key));
+            effects
+                .push(format!("The member of database {} moves to another node.", app_name(&database.key)));
         }
     }
     effects.into_iter().map(Effect::side).collect()
@@ -196,29 +207,36 @@ fn of_restart(state: &ClusterState, plan: &NodeRestart) -> Vec<String> {
     effects
 }
 
-fn of_leave(state: &ClusterState, plan: &NodeLeave) -> Vec<String> {
+fn of_leave(state: &ClusterState, plan: &NodeLeave) -> Vec<Effect> {
     let name = &plan.name;
-    let mut effects = vec![format!("Node {name} is drained, and removed from the cluster.")];
-    effects.extend(
+    let node = state.nodes.get(&plan.node);
+    let mut sentences =
+        vec![format!("Moves what it can off node {name}, and then removes it from the cluster.")];
+    sentences.extend(
         apps_on(state, plan.node)
             .map(|apps| format!("Its instances of {apps} stop, and start on other nodes if they can.")),
     );
+    sentences.extend(node.and_then(|node| super::effects::keys_on_disk(node)));
+    let mut effects = plain(sentences);
 
-    effects.extend(state.nodes.get(&plan.node).and_then(|node| super::effects::keys_on_disk(node)));
-
-    for group in state.nodes.get(&plan.node).into_iter().flat_map(|node| groups_on(state, node)) {
-        let fate = match group.obstacle() {
-            None => "moves to another node".to_owned(),
-            Some(_) if plan.may_strand() => format!("cannot move, and is stranded on the disk of {name}"),
-            Some(_) => "cannot move now".to_owned(),
-        };
-        effects.extend(group.volumes.iter().map(|record| format!("Volume {} {fate}.", record.key)));
+    for group in node.into_iter().flat_map(|node| groups_on(state, node)) {
+        for volume in group.volumes.iter().map(|record| volume_name(&record.key)) {
+            effects.push(match group.obstacle() {
+                None => format!("Volume {volume} moves to another node.").into(),
+                Some(_) if plan.may_strand() => Effect::loss(format!(
+                    "Volume {volume} cannot move, and is stranded on the disk of {name}."
+                )),
+                Some(_) => format!("Volume {volume} cannot move now.").into(),
+            });
+        }
     }
 
     let backs_up_state =
         state.backup_store().is_some_and(|it| it.is_built_in() && state.backs_up_state_to(&it));
     if backs_up_state && state.state_holder() == Some(plan.node) {
-        effects.push("Its backups of the cluster's own state, in the built-in store, end.".to_owned());
+        effects.push(Effect::loss(
+            "Its backups of the cluster's own state, in the built-in store, end.".to_owned(),
+        ));
     }
     effects
 }
@@ -245,8 +263,7 @@ fn users_of(state: &ClusterState, database: &AppKey) -> Option<String> {
 
 /// The names of the apps, as the caller may know them.
 fn visible(apps: BTreeSet<AppKey>) -> Option<String> {
-    let mut names: Vec<String> =
-        apps.iter().filter(|key| auth::sees_app(key)).map(AppKey::to_string).collect();
+    let mut names: Vec<String> = apps.iter().filter(|key| auth::sees_app(key)).map(app_name).collect();
     if names.len() < apps.len() {
         names.push("apps that you cannot see".to_owned());
     }
