@@ -57,7 +57,7 @@ async fn dry_run_names_the_effects_of_a_call() {
         v1::ScaleRequest { app: "shop".into(), counts: [("web".into(), 3)].into(), ..Default::default() };
     assert_eq!(
         dry_run(&world, rpc::apps::SCALE, scale).await.unwrap().effects,
-        ["shop/web is held at a count of 3.", "Starts 1 instance of shop/web."]
+        ["Sets the number of instances of shop/web to 3.", "Starts 1 instance of shop/web."]
     );
 
     let change = dry_run(&world, rpc::config::CHANGE, set("COLOUR")).await.unwrap();
@@ -384,4 +384,26 @@ async fn a_dry_run_that_assumes_consent_reports_the_finding_and_has_the_fingerpr
     let open = plan.findings.iter().find(|it| it.level() == v1::FindingLevel::NeedsConsent).unwrap();
     assert_eq!((open.code.as_str(), open.subject.as_str()), ("left-volume", "shop/data.1"));
     assert_eq!(plan.fingerprint, dry_run(&world, rpc::edits::SET, edit(true)).await.unwrap().fingerprint);
+}
+
+#[tokio::test]
+async fn plan_of_an_undelete_tells_the_two_copies_apart_and_names_no_future_id() {
+    const WITH_VOLUME: &str = "app = 'shop'\n[process.web]\nvolumes = ['data:/data']";
+    let world = World::new().await;
+    world.deployed(WITH_VOLUME).await;
+    world.apps().remove(v1::AppRequest { volumes: true, ..shop() }).await.unwrap();
+    world.settle();
+    world.deployed(WITH_VOLUME).await;
+    world.apps().stop(shop()).await.unwrap();
+    world.settle();
+
+    let request =
+        v1::UndeleteVolumeRequest { volume: "shop/data.1".into(), replace: true, ..Default::default() };
+    let plan = dry_run(&world, rpc::volume_lifecycle::UNDELETE, request).await.unwrap();
+    assert!(
+        plan.summary.starts_with("Gives shop/data.1 back the data that went to the trash on "),
+        "{plan:?}"
+    );
+    assert_eq!(plan.losses, ["Volume shop/data.1 loses its present data to the trash."]);
+    assert_eq!(v1::ChangeReply::decode(plan.reply).unwrap().notes, [""; 0]);
 }

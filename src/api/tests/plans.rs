@@ -52,11 +52,11 @@ impl Kind {
     fn words(self) -> &'static [&'static str] {
         match self {
             Self::App => &["is removed", "Creates"],
-            Self::Stop => &["until it is started", "is started", "is removed"],
+            Self::Stop => &["until it is started", "Starts", "is removed"],
             Self::Release => &["replaces", "runs v", "is removed", "Creates"],
             Self::Setting => &["differs"],
             Self::Rollout => &["rollout of", "gets all traffic"],
-            Self::Count => &["is held at"],
+            Self::Count => &["Sets the number of instances"],
             Self::Instances => &["Replaces", "Stops", "Starts"],
             Self::Variable => &["Sets", "Deletes"],
             Self::Secret => &["the secret"],
@@ -184,6 +184,10 @@ async fn check(world: &World, method: &str, request: Bytes) -> Result<Vec<String
     }
     let mut changed = changes(&facts(&before), &facts(&after));
     changed.extend(changes(&listed_before, &listed_facts(world).await?));
+    // A secret that outlasts its database is not new, though it is a fact only from then on.
+    for (id, _) in before.secrets.iter().filter(|(id, _)| before.database_with_secret(id).is_some()) {
+        changed.remove(&(Kind::Secret, id.to_string()));
+    }
     let mut faults = Vec::from_iter(changed.is_empty().then(|| "the case changes nothing".to_owned()));
     for (kind, name) in changed {
         let names_it =
@@ -276,7 +280,9 @@ fn facts(state: &ClusterState) -> Facts {
         }
     }
     let shared = state.secrets.iter().filter(|(id, _)| !id.name.is_dependency_value());
-    for (id, secret) in shared.filter(|(id, _)| state.owner_of_secret(id).is_none()) {
+    for (id, secret) in shared
+        .filter(|(id, _)| state.owner_of_secret(id).is_none() && state.database_with_secret(id).is_none())
+    {
         add(Kind::Secret, id.to_string(), format!("{:?}", secret.versions.keys().last()));
     }
     for (key, record) in state.volumes.iter() {

@@ -111,12 +111,12 @@ impl Change {
         } else if after.stopped && !before.stopped {
             effects.push(format!("{key} serves no requests and runs no jobs until it is started."));
         } else if before.stopped && !after.stopped {
-            effects.push(format!("{key} is started."));
+            effects.push(format!("Starts {key}."));
         }
         for (process, count) in
             after.scale.iter().filter(|(name, count)| before.scale.get(*name) != Some(*count))
         {
-            effects.push(format!("{key}/{process} is held at a count of {count}."));
+            effects.push(format!("Sets the number of instances of {key}/{process} to {count}."));
         }
         effects.extend(self.of_rollout(before, after));
         effects
@@ -237,11 +237,18 @@ impl Change {
             effects.extend(listed(unset).map(|names| format!("Deletes {names} from the config of {key}.")));
         }
 
-        // An app's own secrets are the variables above, and a dependency's handler names its values.
+        // An app's own secrets are the variables above, a database's are internal, and a dependency's handler names its
+        // values.
         for id in keys(differing(&before.secrets, &after.secrets)) {
             let newest = |state: &ClusterState| state.secrets.get(&id)?.versions.keys().last().copied();
             let is_own = [before, after].iter().any(|state| state.owner_of_secret(&id).is_some());
-            if is_own || id.name.is_dependency_value() || !auth::has_role(&id.tenant, None, Role::Viewer) {
+            let is_of_database =
+                [before, after].iter().any(|state| state.database_with_secret(&id).is_some());
+            if is_own
+                || is_of_database
+                || id.name.is_dependency_value()
+                || !auth::has_role(&id.tenant, None, Role::Viewer)
+            {
                 continue;
             }
             match (newest(before), newest(after)) {
@@ -261,12 +268,22 @@ impl Change {
         for entry in keys(differing(&before.trash, &after.trash)) {
             let volume = &entry.0;
             let effect = match (before.trash.contains_key(&entry), after.trash.contains_key(&entry)) {
-                (false, true) => "goes to the trash".to_owned(),
-                (true, false) if after.volumes.contains_key(volume) => "returns from the trash".to_owned(),
-                (true, false) => format!("with ID {} is deleted from the trash for good", entry.1),
+                (false, true) if after.volumes.contains_key(volume) => {
+                    format!("The present data of volume {volume} goes to the trash.")
+                }
+                (false, true) => format!("Volume {volume} goes to the trash."),
+                (true, false)
+                    if after.volumes.get(volume) != before.volumes.get(volume)
+                        && after.volumes.contains_key(volume) =>
+                {
+                    format!("The data of volume {volume} with ID {} returns from the trash.", entry.1)
+                }
+                (true, false) => {
+                    format!("Volume {volume} with ID {} is deleted from the trash for good.", entry.1)
+                }
                 _ => continue,
             };
-            effects.extend(auth::sees_app(&volume.app).then(|| format!("Volume {volume} {effect}.")));
+            effects.extend(auth::sees_app(&volume.app).then_some(effect));
             trashed.insert(volume.clone());
         }
 

@@ -48,7 +48,12 @@ fn of_volumes(Change { before, after }: &Change) -> Vec<String> {
         }
     };
     let deleted = describe(deleted, "is deleted for good", "are deleted for good");
-    deleted.into_iter().chain(describe(trashed, "goes to the trash", "go to the trash")).collect()
+    let (replaced, trashed): (BTreeSet<_>, BTreeSet<_>) =
+        trashed.into_iter().partition(|volume| after.volumes.contains_key(volume));
+    let replaced =
+        describe(replaced, "loses its present data to the trash", "lose their present data to the trash");
+    let trashed = describe(trashed, "goes to the trash", "go to the trash");
+    [deleted, replaced, trashed].into_iter().flatten().collect()
 }
 
 fn of_removed_apps(state: &ClusterState, apps: &BTreeSet<AppKey>) -> Vec<String> {

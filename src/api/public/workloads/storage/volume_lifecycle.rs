@@ -5,10 +5,12 @@ use super::volume_warnings;
 use super::volumes::{VolumeSelector, find, shown};
 use crate::host::HostError;
 use crate::public::cluster::nodes;
+use crate::public::dry_runs::forecast;
 use crate::public::workloads::rollout::rules::routes::removed;
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
+use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::copies::Kind;
 use nodectl_model::app::volume::trash::{DeletedVolume, Selection, VolumeChange};
@@ -75,6 +77,13 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
                 self.wait_for_stop(current).await;
                 replaced.push(current.clone());
             }
+        }
+
+        if let Some(newest) = chosen.iter().map(|deleted| deleted.deleted_at.unix_ms).max() {
+            let time = format_time(newest, "UTC");
+            forecast::set_summary(format!(
+                "Gives {selection} back the data that went to the trash on {time}."
+            ));
         }
 
         let change = VolumeChange::Undelete { selection, replace: request.replace };
