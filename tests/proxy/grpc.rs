@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use tokio::net::TcpStream;
 
 /// `/headers/N` and `/trailers/N` end with the status N. `/missing/0` ends without one, and `/watch/0` never ends.
+/// `/silent/0` sends only its headers.
 async fn serve(request: Request<Incoming>) -> Result<Response<Body>, hyper::Error> {
     let (place, code) = request.uri().path()[1..].split_once('/').unwrap();
     let mut status = HeaderMap::new();
@@ -28,6 +29,7 @@ async fn serve(request: Request<Incoming>) -> Result<Response<Body>, hyper::Erro
     match place {
         "headers" => *response.headers_mut() = status,
         "trailers" => *response.body_mut() = body(vec![message, Frame::trailers(status)], false),
+        "silent" => *response.body_mut() = body(Vec::new(), true),
         other => *response.body_mut() = body(vec![message], other == "watch"),
     }
     response.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
@@ -40,11 +42,18 @@ async fn serve_connection(stream: TcpStream) {
 }
 
 async fn call(proxy: SocketAddr, path: &str) -> Incoming {
+    call_with_timeout(proxy, path, None).await
+}
+
+async fn call_with_timeout(proxy: SocketAddr, path: &str, timeout: Option<&str>) -> Incoming {
     let stream = TokioIo::new(TcpStream::connect(proxy).await.unwrap());
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
     tokio::spawn(connection);
-    let request = Request::post(format!("http://a{path}")).header("content-type", "application/grpc");
+    let mut request = Request::post(format!("http://a{path}")).header("content-type", "application/grpc");
+    if let Some(timeout) = timeout {
+        request = request.header("grpc-timeout", timeout);
+    }
     let response = tokio::time::timeout(DEADLINE, sender.send_request(request.body(empty()).unwrap())).await;
     let response = response.unwrap().unwrap();
     assert_eq!(response.status(), 200);
@@ -101,5 +110,27 @@ async fn subscription_is_a_success_whether_it_is_cancelled_or_stays_open() {
     drop(open);
     until("both have ended", async || access_log(proxy).await.len() == 2).await;
     assert_eq!(counts(proxy).await, [[2, 0]; 2]);
+    mesh.end().await;
+}
+
+#[tokio::test]
+async fn call_without_a_message_until_its_deadline_is_an_error() {
+    let mesh = start("{host='a'}", serve_connection).await;
+    for proxy in &mesh.proxies {
+        // Each is cancelled at once, by when a deadline of a nanosecond has passed.
+        drop(call_with_timeout(proxy.address, "/silent/0", Some("1n")).await);
+        until("it is logged", async || access_log(proxy).await.len() == 1).await;
+        let entry = access_log(proxy).await.remove(0);
+        assert_eq!(format!("{} {}", entry["status"], entry["grpc_status"]), "504 4");
+        assert_eq!(counts(proxy).await, [[1, 1]; 2]);
+
+        drop(call_with_timeout(proxy.address, "/silent/0", Some("1M")).await);
+        drop(call(proxy.address, "/silent/0").await);
+        let mut watch = call_with_timeout(proxy.address, "/watch/0", Some("1n")).await;
+        assert!(watch.frame().await.unwrap().unwrap().is_data());
+        drop(watch);
+        until("all are logged", async || access_log(proxy).await.len() == 4).await;
+        assert_eq!(counts(proxy).await, [[4, 1]; 2]);
+    }
     mesh.end().await;
 }

@@ -5,6 +5,7 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body_util::BodyExt;
 use nodectl_controller::store::request::Progress;
+use nodectl_model::routes::grpc;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -20,20 +21,9 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(2);
 
 pub(super) type Pending = BoxFuture<'static, Response<Body>>;
 
-/// The deadline in `grpc-timeout`, which has up to eight digits and a unit (gRPC over HTTP/2, "Requests").
+/// The deadline in `grpc-timeout`.
 pub(super) fn deadline(headers: &HeaderMap) -> Option<Instant> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let unit = match unit {
-        "H" => Duration::from_secs(3600),
-        "M" => Duration::from_secs(60),
-        "S" => Duration::from_secs(1),
-        "m" => Duration::from_millis(1),
-        "u" => Duration::from_micros(1),
-        "n" => Duration::from_nanos(1),
-        _ => return None,
-    };
-    Instant::now().checked_add(unit.checked_mul(digits.parse().ok()?)?.saturating_sub(DEADLINE_MARGIN))
+    Instant::now().checked_add(grpc::timeout(headers)?.saturating_sub(DEADLINE_MARGIN))
 }
 
 /// Gives a passed deadline and an oversized message the codes of gRPC's table, where tonic uses others.

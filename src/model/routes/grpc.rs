@@ -2,6 +2,7 @@
 
 use http::{HeaderMap, StatusCode};
 use std::fmt;
+use std::time::Duration;
 
 /// By code: the name, and the HTTP status of `google.rpc.Code`. The 5xx ones are OpenTelemetry's server errors.
 const STATUSES: [(&str, u16); 17] = [
@@ -31,6 +32,7 @@ pub struct Status(u8);
 impl Status {
     pub const OK: Self = Self(0);
     pub const UNKNOWN: Self = Self(2);
+    pub const DEADLINE_EXCEEDED: Self = Self(4);
     pub const UNIMPLEMENTED: Self = Self(12);
     pub const INTERNAL: Self = Self(13);
 
@@ -61,6 +63,22 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     let media_type = headers.get(http::header::CONTENT_TYPE);
     let rest = media_type.and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
     matches!(rest, Some([] | [b'+' | b';', ..]))
+}
+
+/// A request's `grpc-timeout`, which has digits and a unit (gRPC over HTTP/2, "Requests").
+pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(digits.parse().ok()?)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use super::{Entry, Ledger};
 use crate::http::body::{Active, Reply, Upload};
 use crate::stats::ServiceCounters;
+use crate::upstream::exchange::UpstreamRequest;
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
 use nodectl_model::routes::grpc;
@@ -17,6 +18,9 @@ use tokio::time::Sleep;
 
 /// A call that is still open this long after its head counts as a success, since a subscription may never end.
 const ESTABLISHED_AFTER: Duration = Duration::from_secs(5);
+/// A call with a later deadline is taken for a subscription, which may well have nothing to say until then.
+const HANG_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+const HUNG: &str = "the app sent no message until the call's deadline: DEADLINE_EXCEEDED";
 
 /// The status as which a response counts, as far as its head tells.
 pub fn status_of_head<B>(response: &Response<B>) -> StatusCode {
@@ -44,14 +48,14 @@ pub struct Answered {
 
 impl Answered {
     /// Counts the response now, or leaves that to its body if it is a gRPC call without a status yet.
-    pub fn count(mut self, response: &mut Response<Reply>, upload: Option<&Rc<Upload>>) {
+    pub fn count(mut self, response: &mut Response<Reply>, request: &UpstreamRequest) {
         let grpc_status = grpc_status_of_head(response);
         let status = grpc_status.map_or(response.status(), grpc::Status::http_status);
         let is_open = status == StatusCode::OK && grpc_status.is_none() && grpc::is_grpc(response.headers());
 
         match response.body_mut() {
             Reply::Download(download) if is_open => {
-                download.call = Some(Box::new(OpenCall::new(self, upload.cloned())));
+                download.call = Some(Box::new(OpenCall::new(self, request)));
             }
             body => {
                 self.close(status);
@@ -72,27 +76,49 @@ impl Answered {
     }
 }
 
-/// A gRPC call whose status is still to come. Dropping it means that the client cancelled, which is no failure.
+/// A gRPC call whose status is still to come.
 #[derive(Debug)]
 pub struct OpenCall {
     answered: Answered,
     ledgers: [Option<Rc<Ledger>>; 2],
     upload: Option<Rc<Upload>>,
+    /// If the call ends after this, it has hung until its deadline. `None` once the app has sent a message.
+    hung_at: Option<Instant>,
     /// `None` once the call is counted.
     until_established: Option<Pin<Box<Sleep>>>,
 }
 
 impl OpenCall {
-    fn new(mut answered: Answered, upload: Option<Rc<Upload>>) -> Self {
+    fn new(mut answered: Answered, request: &UpstreamRequest) -> Self {
         let ledgers = answered.entries.each_mut().map(Entry::end_wait);
+        let hung_at = match grpc::timeout(&request.headers) {
+            // The client's timer started before the request arrived.
+            Some(timeout) if timeout <= HANG_TIMEOUT_MAX => Some(answered.began + timeout * 9 / 10),
+            _ => None,
+        };
         let until_established = Some(Box::pin(tokio::time::sleep(ESTABLISHED_AFTER)));
-        Self { answered, ledgers, upload, until_established }
+        Self { answered, ledgers, upload: request.upload.clone(), hung_at, until_established }
     }
 
     /// Counts the call once it is established, and wakes the task for that.
     pub fn poll_established(&mut self, cx: &mut Context<'_>) {
-        if self.until_established.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+        if self.hung_at.is_none()
+            && self.until_established.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready())
+        {
             self.count_once(StatusCode::OK);
+        }
+    }
+
+    pub fn handle_message(&mut self) {
+        self.hung_at = None;
+    }
+
+    /// Records that the client has left, which is a failure only if the call has hung.
+    pub fn cancel(&mut self, active: &mut Active) {
+        if self.has_hung() {
+            self.count_once(grpc::Status::DEADLINE_EXCEEDED.http_status());
+            log_status(active, grpc::Status::DEADLINE_EXCEEDED);
+            active.record(|outcome| outcome.cause = Some(HUNG.to_owned()));
         }
     }
 
@@ -101,8 +127,11 @@ impl OpenCall {
     pub fn end(&mut self, status: Option<grpc::Status>, is_leaving: bool, active: &mut Active) {
         let is_cancelled = self.upload.as_ref().is_some_and(|upload| upload.is_broken());
         // Every healthy deploy ends the subscriptions of the old instances.
-        let is_displaced = is_leaving && self.until_established.is_none();
-        if is_displaced || (status.is_none() && is_cancelled) {
+        let is_displaced = is_leaving && self.answered.head_at.elapsed() >= ESTABLISHED_AFTER;
+        if status.is_none() && (is_cancelled || self.has_hung()) {
+            return self.cancel(active);
+        }
+        if is_displaced {
             return;
         }
 
@@ -114,6 +143,12 @@ impl OpenCall {
             self.answered.close(counted);
         }
         log_status(active, status);
+    }
+
+    /// An app need not answer while its client is still sending.
+    fn has_hung(&self) -> bool {
+        self.hung_at.is_some_and(|at| at <= Instant::now())
+            && self.upload.as_ref().is_none_or(|upload| upload.is_read() && !upload.is_broken())
     }
 
     /// Returns false if the call was already counted.

@@ -460,6 +460,11 @@ impl Download {
         };
         count(&self.counters.bytes_out, data.len() as u64);
         self.active.record(|outcome| outcome.bytes += data.len() as u64);
+        if let Some(call) = &mut self.call
+            && !data.is_empty()
+        {
+            call.handle_message();
+        }
         // hyper does not poll a body again after its last frame.
         if self.call.is_some() && self.source().is_some_and(Source::is_end_stream) {
             self.end_call(None);
@@ -482,6 +487,9 @@ impl Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
+        if let Some(call) = &mut self.call {
+            call.cancel(&mut self.active);
+        }
         self.finish();
     }
 }

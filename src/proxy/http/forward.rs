@@ -491,7 +491,7 @@ impl Call<'_> {
             );
         }
         let mut response = answer(self.client, service, exchanged, on_upgrade, active);
-        answered.count(&mut response, request.upload.as_ref());
+        answered.count(&mut response, request);
         if let Some(name) =
             self.route.service.cookie.as_ref().filter(|_| sets_affinity && self.affinity != Some(release))
         {
