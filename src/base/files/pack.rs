@@ -1,7 +1,7 @@
 //! Writes a file or a directory as a tar archive.
 
 use super::{ContentWriter, Warn, failed, name_in_archive, shown};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, DirEntry, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ fn append_tree(
         for child in fs::read_dir(&directory).map_err(failed("read", &directory))? {
             let child = child.map_err(failed("read", &directory))?;
             let (path, name) = (child.path(), name.join(child.file_name()));
-            match append_child(archive, content, &path, &name, warn) {
+            match append_child(archive, content, &child, &name, warn) {
                 Ok(true) if !KERNEL_DIRECTORIES.iter().any(|own| path == Path::new(own)) => {
                     pending.push((path, name))
                 }
@@ -70,11 +70,12 @@ fn append_tree(
 fn append_child(
     archive: &mut Builder<impl Write>,
     content: &mut ContentWriter,
-    path: &Path,
+    child: &DirEntry,
     name: &Path,
     warn: Warn<'_>,
 ) -> io::Result<bool> {
-    let metadata = fs::symlink_metadata(path)?;
+    let path = &child.path();
+    let metadata = child.metadata()?;
     if metadata.is_dir() {
         archive.append_data(&mut header(EntryType::Directory, &metadata, 0), name, io::empty())?;
     } else if metadata.is_file() {

@@ -108,3 +108,13 @@ fn a_broken_transfer_keeps_the_old_file_and_a_whole_one_drops_set_id_bits() {
     unpack(&whole, &file, None).unwrap();
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o7777, 0o755);
 }
+
+#[test]
+fn a_broken_transfer_leaves_no_partial_file_in_a_new_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let whole = archive(&[("top/first", EntryType::Regular, ""), ("top/second", EntryType::Regular, "")]);
+
+    assert!(unpack(&whole[..1537], directory.path(), None).is_err());
+    assert_eq!(fs::read_to_string(directory.path().join("top/first")).unwrap(), "new");
+    assert_eq!(fs::read_dir(directory.path().join("top")).unwrap().count(), 1);
+}

@@ -3,18 +3,17 @@
 
 use super::{Warn, failed, shown};
 use crate::clock;
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use tar::{Archive, Entry, EntryType};
 
-/// With less, `io::copy` uses a buffer of its own.
-const BUFFER_BYTES_MIN: u64 = 16 << 10;
-const BUFFER_BYTES_MAX: u64 = 256 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 
 pub struct Unpacker<'a> {
     /// An existing directory receives the archive's entries. Any other path is the new name of its one file or
@@ -24,6 +23,16 @@ pub struct Unpacker<'a> {
     pub expected: Option<&'a OsStr>,
     /// The user and group of new files.
     pub owner: Option<(u32, u32)>,
+}
+
+/// The state of one archive's unpacking.
+struct Writer {
+    owner: Option<(u32, u32)>,
+    /// The parent of the entry before. It needs no second look, because no entry can replace a directory.
+    checked_parent: PathBuf,
+    /// The topmost directories that the archive has created.
+    new_directories: BTreeSet<PathBuf>,
+    buffer: Vec<u8>,
 }
 
 impl Unpacker<'_> {
@@ -39,7 +48,12 @@ impl Unpacker<'_> {
         let mut top = self.expected.map(OsStr::to_owned);
         let (mut total_bytes, mut is_empty) = (0, true);
 
-        let mut checked_parent = PathBuf::new();
+        let mut writer = Writer {
+            owner: self.owner,
+            checked_parent: PathBuf::new(),
+            new_directories: BTreeSet::new(),
+            buffer: vec![0; BUFFER_BYTES],
+        };
         let mut archive = Archive::new(input);
         for entry in archive.entries()? {
             let mut entry = entry?;
@@ -63,23 +77,24 @@ impl Unpacker<'_> {
             if wants_directory && below.is_empty() && !entry.header().entry_type().is_dir() {
                 return Err(io::Error::other(format!("there is no directory {}", shown(&root))));
             }
-            let path = self.create_parents(&root, below, &mut checked_parent)?;
-            total_bytes += self
+            let path = writer.create_parents(&root, below)?;
+            total_bytes += writer
                 .create(&mut entry, &path, is_special && below.is_empty(), warn)
                 .map_err(failed("write", &path))?;
         }
 
         if is_empty { Err(io::Error::other("the archive is empty")) } else { Ok(total_bytes) }
     }
+}
 
-    /// Returns the path of `parts`, all of whose parents below `root` are real directories. `checked` is the parent of
-    /// the entry before, which needs no second look, because no entry can replace a directory.
-    fn create_parents(&self, root: &Path, parts: &[OsString], checked: &mut PathBuf) -> io::Result<PathBuf> {
+impl Writer {
+    /// Returns the path of `parts`, all of whose parents below `root` are real directories.
+    fn create_parents(&mut self, root: &Path, parts: &[OsString]) -> io::Result<PathBuf> {
         let mut path = root.to_owned();
         for part in parts {
-            if !checked.starts_with(&path) {
+            if !self.checked_parent.starts_with(&path) {
                 self.create_directory(&path, 0o755).map_err(failed("write into", &path))?;
-                checked.clone_from(&path);
+                self.checked_parent.clone_from(&path);
             }
             path.push(part);
         }
@@ -87,7 +102,7 @@ impl Unpacker<'_> {
     }
 
     fn create(
-        &self,
+        &mut self,
         entry: &mut Entry<'_, impl Read>,
         path: &Path,
         is_special: bool,
@@ -104,19 +119,19 @@ impl Unpacker<'_> {
                 return io::copy(entry, &mut File::options().write(true).open(path)?);
             }
             _ if is_file => {
-                self.replace(path, |new| write_file(entry, new, mode))?;
+                self.create_file(entry, path, mode)?;
                 return Ok(entry.size());
             }
             EntryType::Symlink if !is_special => {
                 let target = entry.link_name()?.map(|target| target.into_owned()).unwrap_or_default();
-                self.replace(path, |new| symlink(&target, new))?;
+                replace(path, |new| symlink(&target, new).and_then(|()| self.give_away(new)))?;
             }
             _ => warn(format!("{} is left out: it is a hard link, pipe or device", shown(path))),
         }
         Ok(0)
     }
 
-    fn create_directory(&self, path: &Path, mode: u32) -> io::Result<()> {
+    fn create_directory(&mut self, path: &Path, mode: u32) -> io::Result<()> {
         match fs::symlink_metadata(path) {
             Ok(existing) if existing.is_dir() => Ok(()),
             Ok(existing) if existing.is_symlink() => {
@@ -126,19 +141,48 @@ impl Unpacker<'_> {
             Err(_) => {
                 // Its entries still have to be written.
                 DirBuilder::new().mode(mode | 0o700).create(path)?;
+                if !self.is_in_new_directory(path) {
+                    self.new_directories.insert(path.to_owned());
+                }
                 self.give_away(path)
             }
         }
     }
 
-    /// Creates a sibling of `path` and renames it. That never follows a link, and fails on a directory.
-    fn replace(&self, path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-        let new = path.with_file_name(format!(".nodectl-cp-{:016x}", clock::random_u64()));
-        let result = create(&new).and_then(|()| self.give_away(&new)).and_then(|()| fs::rename(&new, path));
-        if result.is_err() {
-            let _ = fs::remove_file(&new);
+    fn create_file(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path, mode: u32) -> io::Result<()> {
+        // A new directory has no readers yet, so its files need no temporary names.
+        if self.is_in_new_directory(path)
+            && let Ok(file) = create_new(path)
+        {
+            let result = self.write_file(entry, file, mode);
+            if result.is_err() {
+                let _ = fs::remove_file(path);
+            }
+            return result;
         }
-        result
+        replace(path, |new| self.write_file(entry, create_new(new)?, mode))
+    }
+
+    fn write_file(&mut self, entry: &mut Entry<'_, impl Read>, mut file: File, mode: u32) -> io::Result<()> {
+        let mut bytes_left = entry.size();
+        while bytes_left > 0 {
+            let piece = &mut self.buffer[..bytes_left.min(BUFFER_BYTES as u64) as usize];
+            entry.read_exact(piece).map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "the transfer broke off"),
+                _ => error,
+            })?;
+            file.write_all(piece)?;
+            bytes_left -= piece.len() as u64;
+        }
+
+        let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.header().mtime().unwrap_or(0)));
+        file.set_modified(modified.unwrap_or(UNIX_EPOCH))?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        self.owner.map_or(Ok(()), |(user, group)| fchown(&file, Some(user), Some(group)))
+    }
+
+    fn is_in_new_directory(&self, path: &Path) -> bool {
+        path.ancestors().skip(1).any(|parent| self.new_directories.contains(parent))
     }
 
     fn give_away(&self, path: &Path) -> io::Result<()> {
@@ -146,19 +190,19 @@ impl Unpacker<'_> {
     }
 }
 
-fn write_file(entry: &mut Entry<'_, impl Read>, path: &Path, mode: u32) -> io::Result<()> {
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    // `io::copy` clears the whole buffer first, so a small file gets a small one.
-    let capacity = entry.size().clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX) as usize;
-    let mut buffered = io::BufWriter::with_capacity(capacity, &mut file);
-    if io::copy(entry, &mut buffered)? < entry.size() {
-        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the transfer broke off"));
-    }
-    let file = buffered.into_inner()?;
+/// Fails if the name exists, also as a link.
+fn create_new(path: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(0o600).open(path)
+}
 
-    let modified = UNIX_EPOCH.checked_add(Duration::from_secs(entry.header().mtime().unwrap_or(0)));
-    file.set_modified(modified.unwrap_or(UNIX_EPOCH))?;
-    file.set_permissions(Permissions::from_mode(mode))
+/// Creates a sibling of `path` and renames it. That never follows a link, and fails on a directory.
+fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    let new = path.with_file_name(format!(".nodectl-cp-{:016x}", clock::random_u64()));
+    let result = create(&new).and_then(|()| fs::rename(&new, path));
+    if result.is_err() {
+        let _ = fs::remove_file(&new);
+    }
+    result
 }
 
 fn parts(name: &Path) -> io::Result<Vec<OsString>> {
