@@ -37,7 +37,7 @@ mod store;
 mod tests;
 mod walk;
 
-pub use capture::stream::{Captured, Visit, capture};
+pub use capture::stream::{Captured, Copies, Visit, capture};
 pub use capture::{NoWriters, Options, Pause, Source, Writers, back_up};
 pub use check::Verification;
 pub use error::Error;

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 const PAUSES_MAX: usize = 3;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(300);
-/// Early rounds before each pause. They end sooner when one is quick.
+/// Early rounds before each pause. They end sooner when one is quick, or copies nothing.
 const EARLY_ROUNDS_MAX: usize = 3;
 
 /// A volume and its repository.
@@ -220,7 +220,7 @@ fn stage(
             let (round, began) = (Round::Early(Cutoff::take()), Instant::now());
             run_round(volumes, &mut stagings, round)?;
             stagings.iter_mut().try_for_each(Staging::sweep)?;
-            if began.elapsed() < options.max_pause / 10 {
+            if began.elapsed() < options.max_pause / 10 || stagings.iter().all(|staging| staging.is_idle) {
                 break;
             }
         }

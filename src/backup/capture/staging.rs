@@ -40,6 +40,8 @@ pub(super) struct Staging {
     /// By device and inode.
     copies: BTreeMap<(u64, u64), StagedFile>,
     next_number: u64,
+    /// Whether the last round found no file to copy.
+    pub is_idle: bool,
     /// The last round's entries, each with the number of its copy unless the draft has its content.
     listing: Vec<(Entry, Option<u64>)>,
 }
@@ -73,6 +75,7 @@ impl Staging {
             can_clone: None,
             copies: BTreeMap::new(),
             next_number: 0,
+            is_idle: false,
             listing: Vec::new(),
         })
     }
@@ -106,6 +109,7 @@ impl Staging {
             self.walk(draft.walk(root), draft, round, &mut touched, &check, jobs)
         });
 
+        self.is_idle = touched.is_empty();
         let outcome = walked.and_then(|()| obstacle.into_inner().map_or(Ok(()), Err));
         if outcome.is_err() {
             // Their jobs may have been dropped.

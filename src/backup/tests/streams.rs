@@ -42,7 +42,7 @@ fn volume() -> tempfile::TempDir {
 }
 
 fn capture_one(volume: &Path, options: &Options, writers: &mut dyn Writers) -> Captured {
-    capture(vec![File::open(volume).unwrap()], options, writers).unwrap().remove(0)
+    capture(vec![File::open(volume).unwrap()], Copies::All, options, writers).unwrap().remove(0)
 }
 
 #[test]
@@ -71,4 +71,30 @@ fn stream_without_room_for_copies_fails_only_if_a_file_changes() {
     let captured = capture_one(volume.path(), &Options::default(), &mut NoWriters);
     fs::write(volume.path().join("hot"), "too late").unwrap();
     assert!(contents(captured).unwrap_err().to_string().contains("too little free space"));
+}
+
+#[test]
+fn stream_that_can_restart_copies_only_the_recently_written_files() {
+    let volume = volume();
+    let root = || File::open(volume.path()).unwrap();
+    if !nodectl_base::tree::settle::stamps_mapped_writes(&root()) {
+        return skipped("needs ext4, XFS or btrfs");
+    }
+    File::open(volume.path().join("cold")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    let scratch = tempfile::tempdir().unwrap();
+    let options = Options {
+        scratch: Some(scratch.path().to_owned()),
+        reserve_bytes: 0,
+        max_pause: Duration::from_secs(30),
+    };
+    let capture_recent =
+        || capture(vec![root()], Copies::Recent, &options, &mut NoWriters).unwrap().remove(0);
+
+    let captured = capture_recent();
+    fs::write(volume.path().join("hot"), "too late").unwrap();
+    assert_eq!(contents(captured).unwrap(), ["cold", "hot"]);
+
+    let captured = capture_recent();
+    fs::write(volume.path().join("cold"), "too late").unwrap();
+    assert!(contents(captured).unwrap_err().to_string().contains("only the recently written"));
 }

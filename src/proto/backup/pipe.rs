@@ -10,9 +10,10 @@ use tokio_stream::wrappers::ReceiverStream;
 /// A byte stream. An error is its last item.
 pub type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
-const CHUNK_BYTES: usize = 64 << 10;
+/// Each chunk wakes two threads.
+const CHUNK_BYTES: usize = 256 << 10;
 /// Enough to keep the disk and the network busy together.
-const CHUNKS_AHEAD: usize = 4;
+const CHUNKS_AHEAD: usize = 2;
 
 /// Streams the output of `write`, which starts on a blocking thread at the first poll and gets an
 /// error once the stream is dropped.

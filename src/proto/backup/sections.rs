@@ -6,6 +6,9 @@
 //! The state comes first, then `sha256:…` for each image blob, `volume:…` for each volume, and `postgres:…` for the
 //! base backup of each running Postgres database.
 
+use super::pipe::Chunks;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::io::{self, Read, Write};
 
 pub const STATE: &str = "state";
@@ -72,9 +75,7 @@ impl<R: Read> Reader<R> {
 
     fn read_frame(&mut self) -> io::Result<Option<Vec<u8>>> {
         let Some(length) = super::file::length(&mut self.from)? else { return Ok(None) };
-        if length > FRAME_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame of the backup is too long"));
-        }
+        check_length(length)?;
         let mut frame = vec![0; length];
         self.from.read_exact(&mut frame)?;
         Ok(Some(frame))
@@ -89,5 +90,90 @@ impl<R: Read> Read for Reader<R> {
             self.frame = io::Cursor::new(frame);
         }
         self.frame.read(buffer)
+    }
+}
+
+/// The content of a stream's first section, as slices of its chunks.
+pub fn first_content(chunks: Chunks) -> Chunks {
+    let slicer = Slicer { chunks, chunk: Bytes::new(), frame_bytes_left: 0, has_read_name: false };
+    stream::try_unfold(slicer, Slicer::next_slice).boxed()
+}
+
+struct Slicer {
+    chunks: Chunks,
+    chunk: Bytes,
+    frame_bytes_left: usize,
+    has_read_name: bool,
+}
+
+impl Slicer {
+    async fn next_slice(mut self) -> io::Result<Option<(Bytes, Self)>> {
+        if !self.has_read_name {
+            let length = self.read_length().await?;
+            self.read_exact(&mut vec![0; length]).await?;
+            self.has_read_name = true;
+        }
+        if self.frame_bytes_left == 0 {
+            self.frame_bytes_left = self.read_length().await?;
+            if self.frame_bytes_left == 0 {
+                return Ok(None);
+            }
+        }
+
+        let slice = self.read_up_to(self.frame_bytes_left).await?;
+        self.frame_bytes_left -= slice.len();
+        Ok(Some((slice, self)))
+    }
+
+    async fn read_length(&mut self) -> io::Result<usize> {
+        let mut bytes = [0; 4];
+        self.read_exact(&mut bytes).await?;
+        let length = u32::from_be_bytes(bytes) as usize;
+        check_length(length)?;
+        Ok(length)
+    }
+
+    async fn read_exact(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+        let mut filled = 0;
+        while filled < buffer.len() {
+            let slice = self.read_up_to(buffer.len() - filled).await?;
+            buffer[filled..filled + slice.len()].copy_from_slice(&slice);
+            filled += slice.len();
+        }
+        Ok(())
+    }
+
+    async fn read_up_to(&mut self, bytes_max: usize) -> io::Result<Bytes> {
+        while self.chunk.is_empty() {
+            self.chunk = self.chunks.try_next().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        }
+        Ok(self.chunk.split_to(bytes_max.min(self.chunk.len())))
+    }
+}
+
+fn check_length(length: usize) -> io::Result<()> {
+    if length > FRAME_BYTES {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame of the backup is too long"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn first_content_does_not_depend_on_the_chunks_and_a_truncated_one_fails() {
+        let section = b"\0\0\0\x02db\0\0\0\x03abc\0\0\0\x02de\0\0\0\0";
+        let read = async |bytes: &[u8], chunk_bytes: usize| {
+            let chunks = Vec::from_iter(bytes.chunks(chunk_bytes).map(Bytes::copy_from_slice));
+            let content = first_content(stream::iter(chunks).map(Ok).boxed());
+            content.try_collect::<Vec<Bytes>>().await.map(|slices| slices.concat())
+        };
+
+        for length in 1..section.len() {
+            assert_eq!(read(section, length).await.unwrap(), b"abcde");
+            assert!(read(&section[..length], 3).await.is_err());
+        }
     }
 }

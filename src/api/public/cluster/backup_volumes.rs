@@ -78,7 +78,7 @@ impl Writer<'_> {
         check_members(saved, &state, first)?;
 
         if group.iter().any(|record| is_in_use(&state, record)) {
-            match Handle::current().block_on(self.api.export_live(&state, group)) {
+            match Handle::current().block_on(self.api.export_live(&state, group, false)) {
                 Ok(stream) => return self.write_live(&state, group, stream),
                 // One has no data, so their instance is not running.
                 Err(HostError::NotFound(_)) => {}
@@ -109,7 +109,7 @@ impl Writer<'_> {
 
     fn write_alone(&mut self, state: &ClusterState, record: &VolumeRecord) -> io::Result<()> {
         let runtime = Handle::current();
-        match runtime.block_on(self.api.export_one(state, record)) {
+        match runtime.block_on(self.api.export_one(state, record, false)) {
             Ok(tar) => self.write_section(state, record, &mut pipe::Reader::new(tar))?,
             Err(HostError::NotFound(_)) if self.is_unmounted(record) => {
                 self.note_missing(record, "it was never mounted");

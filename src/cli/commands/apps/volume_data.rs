@@ -168,15 +168,26 @@ async fn export(
             .hint("name another file; --force replaces a regular one")
             .into());
     }
-    let request = v1::VolumeRequest { tenant: String::new(), volume: volume.qualified(), id };
-    let chunks = service.export(request).await.map_err(from_status)?.into_inner();
+    let request =
+        v1::VolumeRequest { tenant: String::new(), volume: volume.qualified(), id, can_restart: !is_stdout };
+    let chunks = service.export(request.clone()).await.map_err(from_status)?.into_inner();
     if is_stdout {
         return receive(chunks, io::stdout()).await.map(drop);
     }
 
     let failed = || format!("could not write {}", file.display());
-    let partial = PartialFile::create(file).with_context(failed)?;
-    let warnings = receive(chunks, &partial.file).await?;
+    let mut partial = PartialFile::create(file).with_context(failed)?;
+    let received = receive(chunks, &partial.file).await;
+    let warnings = match received {
+        Err(error) if asks_for_restart(&error) => {
+            out.note("the export broke off; starting again with a copy of all files");
+            partial = PartialFile::create(file).with_context(failed)?;
+            let request = v1::VolumeRequest { can_restart: false, ..request };
+            let chunks = service.export(request).await.map_err(from_status)?.into_inner();
+            receive(chunks, &partial.file).await?
+        }
+        received => received?,
+    };
     let size_bytes = partial.persist().with_context(failed)?;
 
     if out.is_json() {
@@ -188,6 +199,10 @@ async fn export(
         }));
     }
     out.line(format!("exported {} to {} ({})", volume.qualified(), file.display(), units::bytes(size_bytes)))
+}
+
+fn asks_for_restart(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Failure>().is_some_and(|failure| failure.kind == tonic::Code::FailedPrecondition)
 }
 
 /// Writes the archive to `to`. Prints and returns the server's warnings.

@@ -7,7 +7,7 @@ use crate::storage::transfer::{locate_volume, open_volume};
 use nodectl_agent::containers::{Host, VolumePause};
 use nodectl_api::HostError;
 use nodectl_backup::postgres::DataDirectory;
-use nodectl_backup::{Options, Pause, Visit, Writers};
+use nodectl_backup::{Copies, Options, Pause, Visit, Writers};
 use nodectl_base::fair_queue::TRANSFERS;
 use nodectl_base::tree::{Entry, Stamp};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// # Errors
 /// [`HostError::NotFound`] if a volume has no data.
 pub(crate) fn export_live_volumes(host: &Host, request: v1::LiveVolumesRequest) -> Result<Chunks, HostError> {
-    let v1::LiveVolumesRequest { volumes, max_pause_ms, is_postgres_primary } = request;
+    let v1::LiveVolumesRequest { volumes, max_pause_ms, is_postgres_primary, can_restart } = request;
     let records: Result<Vec<VolumeRecord>, _> = volumes.into_iter().map(VolumeRecord::try_from).collect();
     let records = records.map_err(|error| HostError::Invalid(error.to_string()))?;
     let first =
@@ -59,7 +59,9 @@ pub(crate) fn export_live_volumes(host: &Host, request: v1::LiveVolumesRequest) 
                 return sections::write(out, &first.key.to_string(), pack);
             }
             let keys = records.into_iter().map(|record| record.key).collect();
-            write_paused(&host, keys, roots, Duration::from_millis(max_pause_ms).min(PAUSE_MAX), out)
+            let max_pause = Duration::from_millis(max_pause_ms).min(PAUSE_MAX);
+            let copies = if can_restart { Copies::Recent } else { Copies::All };
+            write_paused(&host, keys, roots, copies, max_pause, out)
         })
     };
     Ok(Box::pin(futures_util::FutureExt::flatten_stream(start)))
@@ -69,6 +71,7 @@ fn write_paused(
     host: &Host,
     keys: Vec<VolumeKey>,
     roots: Vec<File>,
+    copies: Copies,
     max_pause: Duration,
     out: &mut dyn Write,
 ) -> io::Result<()> {
@@ -80,7 +83,8 @@ fn write_paused(
         Options { scratch: scratch_path, reserve_bytes: super::reserve_for_copies(space), max_pause };
 
     let mut writers = Containers { host, keys: &keys, pause: None };
-    let captured = nodectl_backup::capture(roots, &options, &mut writers).map_err(io::Error::other)?;
+    let captured =
+        nodectl_backup::capture(roots, copies, &options, &mut writers).map_err(io::Error::other)?;
     for (key, volume) in keys.iter().zip(captured) {
         let pack = |out: &mut dyn Write| {
             archive::pack_entries(out, |visit| volume.read(visit).map_err(io::Error::other))

@@ -6,10 +6,9 @@
 use crate::{Api, Fault, HostError};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
-use nodectl_proto::backup::pipe::{self, Chunks};
+use nodectl_proto::backup::pipe::Chunks;
 use nodectl_proto::backup::sections;
 use nodectl_proto::v1;
-use std::io;
 use std::time::Duration;
 
 /// As for a backup.
@@ -21,17 +20,14 @@ impl Api {
         &self,
         state: &ClusterState,
         record: &VolumeRecord,
+        can_restart: bool,
     ) -> Result<Chunks, HostError> {
         if !is_in_use(state, record) {
             return self.host.export_volume(record).await;
         }
 
-        let stream = self.export_live(state, std::slice::from_ref(record)).await?;
-        Ok(pipe::produce(move |out| {
-            let mut archives = sections::Reader::new(pipe::Reader::new(stream));
-            archives.next_section()?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            io::copy(&mut archives, out).map(drop)
-        }))
+        let stream = self.export_live(state, std::slice::from_ref(record), can_restart).await?;
+        Ok(sections::first_content(stream))
     }
 
     /// A section with a tar archive for each of the volumes, which are on one node.
@@ -39,6 +35,7 @@ impl Api {
         &self,
         state: &ClusterState,
         records: &[VolumeRecord],
+        can_restart: bool,
     ) -> Result<Chunks, HostError> {
         let first = records.first().ok_or_else(|| HostError::Invalid("no volume was named".into()))?;
         let pauses = records.iter().filter_map(|record| state.backup_spec(&record.key)?.max_pause);
@@ -47,6 +44,7 @@ impl Api {
             max_pause_ms: u64::try_from(pauses.min().unwrap_or(DEFAULT_MAX_PAUSE).as_millis())
                 .unwrap_or(u64::MAX),
             is_postgres_primary: is_postgres_primary(state, first),
+            can_restart,
         };
         self.host.node(Some(first.node)).export_live_volumes(request).await
     }

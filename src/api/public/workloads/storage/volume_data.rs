@@ -36,7 +36,7 @@ impl v1::volume_data_server::VolumeData for Api {
         request: Request<v1::VolumeRequest>,
     ) -> Result<Response<Self::ExportStream>, Status> {
         let state = self.view(false).await?.state;
-        let v1::VolumeRequest { tenant: tenant_name, volume, id } = request.into_inner();
+        let v1::VolumeRequest { tenant: tenant_name, volume, id, can_restart } = request.into_inner();
         let wanted = VolumeSelector::read(&volume)?;
         if is_trash_name(&wanted.name) {
             let record = layer_files::find_kept(&state, tenant(&tenant_name)?, &wanted, id)?;
@@ -54,7 +54,7 @@ impl v1::volume_data_server::VolumeData for Api {
         self.wait_for_stop(&record).await;
 
         let before = self.store.view().state;
-        let tar = self.export_one(&before, &record).await.map_err(Fault::from)?;
+        let tar = self.export_one(&before, &record, can_restart).await.map_err(Fault::from)?;
         let name = record.key.clone();
         let tar = tar
             .map_ok(|data| v1::ArchiveChunk { data, warnings: Vec::new() })
