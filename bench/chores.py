@@ -2,14 +2,17 @@
 """The CPU time of everyday chores, beside the tools that a user would pick instead. Debian: restic busybox-static.
 
 Copies, exports and backs up a tree of many small files and one large one, and stores and prints a log. Everything runs
-in one PID namespace, all of whose CPU time counts: the client, the node, and the containers.
+in one PID namespace, all of whose CPU time counts: the client, the node, and the containers. Each figure is the
+median of the rounds, each of which has a new node.
 
-  cargo build --release && bench/chores.py [--binary FILE] [--files 15000] [--lines 500000]"""
+  cargo build --release && bench/chores.py [--binary FILE] [--files 15000] [--lines 500000] [--rounds 3]"""
 
 import argparse
+import contextlib
 import json
 import os
 import random
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -23,6 +26,7 @@ OUTPUT = "busybox dd if=/dev/zero bs=1M count=300"
 STORAGE_APP = """app = "files"
 image = "shop:1"
 [process.web]
+stop = { grace = "1s" }
 port = 8080
 memory = "1GB"
 volumes = ["data:/data"]
@@ -48,6 +52,8 @@ def cpu_seconds() -> float:
 
 
 def measure(script: str) -> float:
+    # Otherwise a chore that flushes its files would also write those of the one before.
+    os.sync()
     before = cpu_seconds()
     command = ["bash", "-o", "pipefail", "-ec", script]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600, check=False)
@@ -74,7 +80,7 @@ def chores(lines: int) -> list[tuple[str, str, str, str]]:
     awk = f'BEGIN {{ for (i = 0; i < {lines}; i++) print "level=info msg=placed user=" (i * 7919) % 100003 " order=" i }}'
     write_lines = f"busybox awk '{awk}'"
     command = json.dumps(["sh", "-c", f"{write_lines}; echo finished; sleep 9999"])
-    Path("talk.toml").write_text(f'app = "talk"\nimage = "shop:1"\n[process.worker]\ncommand = {command}\n')
+    Path("talk.toml").write_text(f'app = "talk"\nimage = "shop:1"\n[process.worker]\nstop = {{ grace = "1s" }}\ncommand = {command}\n')
 
     # The pause gives the node time to archive the lines.
     store_log = "$NODECTL deploy -f talk.toml; until $NODECTL logs talk -n 1 | grep finished; do sleep 1; done; sleep 5"
@@ -93,17 +99,9 @@ def chores(lines: int) -> list[tuple[str, str, str, str]]:
     ]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--files", type=int, default=15_000)
-    parser.add_argument("--lines", type=int, default=500_000)
-    arguments = parser.parse_args()
-    need("restic", "busybox")
-    enter_pid_namespace()
-    own_network()
-
-    with tempfile.TemporaryDirectory(prefix="bench-") as directory, nodectl() as (client, _, data):
-        os.chdir(directory)
+def run_round(tree: Path, lines: int) -> dict[tuple[str, str], tuple[float, float]]:
+    """The CPU times of nodectl and of the peer, by the names of the chore and the peer."""
+    with tempfile.TemporaryDirectory(prefix="bench-") as directory, contextlib.chdir(directory), nodectl() as (client, _, data):
         os.environ.update(
             NODECTL=NODECTL,
             NODECTL_ADDR=f"unix://{data}/api.sock",
@@ -111,20 +109,42 @@ def main() -> None:
             RESTIC_REPOSITORY=f"{directory}/restic",
             RESTIC_CACHE_DIR=f"{directory}/cache",
         )
-        fill(Path("tree"), arguments.files)
         Path("files.toml").write_text(STORAGE_APP)
         client("image", "load", busybox_archive("shop.tar"))
         client("backups", "set", "--store", f"{directory}/store")
         client("deploy", "-f", "files.toml")
         measure("restic -q init")
 
-        size = sum(path.stat().st_size for path in Path("tree").rglob("*") if path.is_file())
-        print(f"{machine()}; {size // MEGABYTE} MB in {arguments.files + 1} files, {arguments.lines} log lines\n")
-        print("| Chore | CPU | Peer | Its CPU | Ratio |\n|---|---|---|---|---|")
-        for name, script, peer, peer_script in chores(arguments.lines):
-            own = measure(script)
-            other = measure(peer_script)
-            print(f"| {name} | {own:.2f} s | {peer} | {other:.2f} s | {own / max(other, 0.01):.1f} |", flush=True)
+        tree.rename("tree")
+        times = {(name, peer): (measure(own), measure(other)) for name, own, peer, other in chores(lines)}
+        Path("tree").rename(tree)
+        return times
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--files", type=int, default=15_000)
+    parser.add_argument("--lines", type=int, default=500_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    arguments = parser.parse_args()
+    need("restic", "busybox")
+    enter_pid_namespace()
+    own_network()
+
+    with tempfile.TemporaryDirectory(prefix="bench-") as directory:
+        tree = Path(directory, "tree")
+        fill(tree, arguments.files)
+        size = sum(path.stat().st_size for path in tree.rglob("*") if path.is_file())
+        rounds = [run_round(tree, arguments.lines) for _ in range(arguments.rounds)]
+
+    print(f"{machine()}; {size // MEGABYTE} MB in {arguments.files + 1} files, {arguments.lines} log lines\n")
+    print("| Chore | CPU | Peer | Its CPU | Ratio | Range |\n|---|---|---|---|---|---|")
+    for name, peer in rounds[0]:
+        pairs = [times[name, peer] for times in rounds]
+        own, other = (statistics.median(column) for column in zip(*pairs))
+        ratios = sorted(ours / max(theirs, 0.01) for ours, theirs in pairs)
+        spread = f"{ratios[0]:.2f}-{ratios[-1]:.2f}"
+        print(f"| {name} | {own:.2f} s | {peer} | {other:.2f} s | {statistics.median(ratios):.2f} | {spread} |")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ For a site, nginx serves the same files from disk, with gzip_static. For an app,
 an access log. nodectl's CPU is that of all its processes: nodes, proxies, shims and the site's server. The row
 "from another node" asks the second node of a cluster. Each figure is the median of the rounds.
 
-  cargo build --release && bench/sites.py [--binary FILE] [--rounds 5] [--seconds 2]
+  cargo build --release && bench/sites.py [--binary FILE] [--rounds 5] [--seconds 2] [ROW...]
 
 Takes about four minutes. Needs root, nginx, wrk and curl.
 """
@@ -49,6 +49,16 @@ http {{
   }}
 }}
 """
+MANIFEST = """app = "app"
+[process.web]
+port = 8080
+health = "/small"
+[[route]]
+host = "app.localhost"
+[[route]]
+host = "uncached.localhost"
+cache = false
+"""
 PEER = """
 daemon off; user root; worker_processes auto; pid {folder}/pid; events {{ worker_connections 4096; }}
 http {{
@@ -56,7 +66,7 @@ http {{
   upstream app {{ server {app}:8080; keepalive 128; keepalive_requests 100000000; }}
   server {{ listen 127.0.0.1:8090 reuseport; server_name site.localhost; gzip_static on; root {folder}/site; }}
   server {{
-    listen 127.0.0.1:8090; server_name app.localhost;
+    listen 127.0.0.1:8090; server_name app.localhost uncached.localhost;
     location / {{
       proxy_pass http://app; proxy_http_version 1.1; proxy_buffering off; proxy_buffer_size 64k; proxy_buffers 4 64k;
       proxy_set_header Connection ""; proxy_set_header Host $host; proxy_set_header X-Request-Id $request_id;
@@ -69,6 +79,7 @@ http {{
 
 @dataclass(frozen=True)
 class Row:
+    key: str
     name: str
     host: str
     path: str
@@ -86,14 +97,15 @@ class Server:
 NODE = Server("127.0.0.1:8070")
 NGINX = Server("127.0.0.1:8090", is_nginx=True)
 ROWS = [
-    Row("A site's page of 8 kB", "site.localhost", "/index.html"),
-    Row("Its script of 400 kB", "site.localhost", "/app.js"),
-    Row("Its picture of 150 kB", "site.localhost", "/picture.jpg"),
-    Row("An app's hashed script of 200 kB", "app.localhost", SCRIPT),
-    Row("A proxied page of 40 kB", "app.localhost", "/page.html"),
-    Row("A response of 3 bytes, on a new connection", "app.localhost", "/small", reconnects=True),
+    Row("page", "A site's page of 8 kB", "site.localhost", "/index.html"),
+    Row("script", "Its script of 400 kB", "site.localhost", "/app.js"),
+    Row("picture", "Its picture of 150 kB", "site.localhost", "/picture.jpg"),
+    Row("hashed", "An app's hashed script of 200 kB", "app.localhost", SCRIPT),
+    Row("proxied", "A proxied page of 40 kB", "app.localhost", "/page.html"),
+    Row("uncached", "The same, on a route with `cache = false`", "uncached.localhost", "/page.html"),
+    Row("connection", "A response of 3 bytes, on a new connection", "app.localhost", "/small", reconnects=True),
 ]
-REMOTE_ROW = Row("An app's hashed script, from another node", "app.localhost", SCRIPT)
+REMOTE_ROW = Row("remote", "An app's hashed script, from another node", "app.localhost", SCRIPT)
 
 
 def text(size: int) -> bytes:
@@ -119,7 +131,7 @@ def write_app() -> None:
         "app",
         {
             "Dockerfile": b'FROM scratch\nCOPY root /\nCMD ["/nginx", "-e", "stderr", "-c", "/nginx.conf"]\n',
-            "nodectl.toml": b'app = "app"\n[process.web]\nport = 8080\nhealth = "/small"\n',
+            "nodectl.toml": MANIFEST.encode(),
             "root/nginx": Path(program).read_bytes(),
             "root/nginx.conf": APP.encode(),
             "root/etc/passwd": b"root:x:0:0::/:/\n",
@@ -170,9 +182,11 @@ def download(server: Server, row: Row) -> int:
 
 
 def compare(ours: Server, row: Row, options: argparse.Namespace) -> None:
+    if options.rows and row.key not in options.rows:
+        return
     download(ours, row)
     # The cache compresses in the background, once.
-    time.sleep(3)
+    time.sleep(2)
     rounds = [[cost_us(server, row, options.seconds) for server in (ours, NGINX)] for _ in range(options.rounds)]
     costs = " | ".join(f"{statistics.median(column):.1f}" for column in zip(*rounds))
     ratio = statistics.median(own / theirs for own, theirs in rounds)
@@ -209,6 +223,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=int, default=2)
+    parser.add_argument("rows", nargs="*", help=", ".join(row.key for row in [*ROWS, REMOTE_ROW]))
     options = parser.parse_args()
 
     common.need("nginx", "wrk", "curl")
@@ -230,7 +245,8 @@ def main() -> None:
             with nginx(folder, address):
                 for row in ROWS:
                     compare(NODE, row, options)
-                compare_from_another_node(options)
+                if not options.rows or REMOTE_ROW.key in options.rows:
+                    compare_from_another_node(options)
 
 
 if __name__ == "__main__":
