@@ -96,6 +96,55 @@ fn app_autoscales_to_zero_and_wakes_on_http_and_tcp() {
 }
 
 #[test]
+fn worker_follows_its_command_and_finishes_its_job_when_it_is_removed() {
+    const WORKER: &str = r#"
+        app = "mail"
+        image = "shop:1"
+        alerts.after = "1s"
+        [process.worker]
+        command = ["sh", "-c", "trap 'sleep 2; echo finished its job; exit' TERM; echo 25 >/length; sleep 999 & wait"]
+        stop = { signal = "TERM", grace = "20s" } # the image says SIGKILL
+        autoscale = { max = 5, command = "cat /length", target = 25, interval = "1s", down_after = "1s" }
+    "#;
+
+    on_own_network(|| {
+        let node = Node::start();
+        let archive = image::busybox(node.data.parent().unwrap(), "shop:1", &HTTPD);
+        node.ok(&["image", "load", archive.to_str().unwrap()]);
+        let manifest = node.data.with_file_name("nodectl.toml");
+        std::fs::write(&manifest, WORKER).unwrap();
+        node.ok(&["deploy", "-f", manifest.to_str().unwrap()]);
+
+        // Only the oldest instance runs the command.
+        let set_length = |script| node.ok(&["exec", "mail/worker.1", "--", "sh", "-c", script]);
+        let wait_until = |words: &[&str], expected: &str| {
+            wait_for(expected, SOON, || {
+                let output = node.ok(words).split_whitespace().collect::<Vec<_>>().join(" ");
+                if output.contains(expected) { Ok(output) } else { Err(output) }
+            })
+        };
+
+        set_length("echo 70 >/length");
+        wait_until(
+            &["status", "mail"],
+            "3/3 ready (autoscaled): its command prints 70, for a target of 25 each",
+        );
+
+        set_length("echo NOAUTH >/length");
+        let status = wait_until(&["status", "mail"], "alert autoscale-failing is firing");
+        assert!(
+            status.contains("3/3 ready") && status.contains("not a number of 0 or more: \"NOAUTH\""),
+            "{status}"
+        );
+        wait_until(&["why", "mail"], "does not scale down while its command has printed no number");
+
+        set_length("echo 0 >/length");
+        wait_until(&["status", "mail"], "1/1 ready (autoscaled): its command prints 0");
+        wait_until(&["logs", "mail", "--previous"], "finished its job");
+    });
+}
+
+#[test]
 #[ignore = "long: just test-full"]
 fn a_worker_reports_usage_and_wakes_an_app_even_during_an_election() {
     with_nodes(6, |stage| {
