@@ -6,9 +6,10 @@
 
 use super::client_address::{self, Source};
 use super::http::guard::Watched;
+use super::stats::ServiceCounters;
 use super::worker::{ConnectionRegistration, Worker};
 use super::{hop, stream};
-use nodectl_model::ids::InstanceId;
+use nodectl_model::ids::{InstanceId, NodeId};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,27 +33,31 @@ pub async fn serve(
 ) {
     watched.becomes_raw();
     let worker = &registration.worker;
-    let target = worker.table().and_then(|table| {
-        let (instance, node) = table.inside(to.app_number)?.slots.get(&to.index)?.instance?;
-        Some((instance, Some(node).filter(|node| table.node != Some(*node))))
-    });
+    let target = worker.table().and_then(|table| table.inside(to.app_number)?.slots.get(&to.index)?.instance);
+    if let Some(target) = target {
+        carry(worker, client, target, to.port, to.source).await;
+    }
+}
 
+/// Joins a client with a port of an instance, on any node.
+pub async fn carry(
+    worker: &Rc<Worker>,
+    client: TcpStream,
+    (instance, node): (InstanceId, NodeId),
+    port: u16,
+    source: Source,
+) {
     // This traffic belongs to no service, so it must not keep one awake or scale it.
-    let counters = Rc::default();
-    match target {
-        None => {}
-        Some((instance, None)) => {
-            if let Some(app) = connect(worker, instance, to.port, None).await {
-                stream::join(client, app, &counters).await;
-            }
+    let counters: Rc<ServiceCounters> = Rc::default();
+    let is_here = worker.table().is_some_and(|table| table.node == Some(node));
+    if is_here {
+        if let Some(app) = connect(worker, instance, port, None).await {
+            stream::join(client, app, &counters).await;
         }
-        Some((instance, Some(node))) => {
-            if let Some(opened) =
-                hop::open_direct(worker, &worker.hops.peer(node), instance, to.port, to.source).await
-            {
-                hop::join(client, opened, counters).await;
-            }
-        }
+    } else if let Some(opened) =
+        hop::open_direct(worker, &worker.hops.peer(node), instance, port, source).await
+    {
+        hop::join(client, opened, counters).await;
     }
 }
 

@@ -2,13 +2,13 @@
 //! kernel supplies the original destination. Port 80 is proxied as HTTP and other ports as TCP
 //! (`stream.rs`), as is every port of an instance's own address (`direct.rs`) and of an app's address in its
 //! project (`project.rs`). `by_address.rs` takes those to a container's own address.
-//! Connections that were not redirected are closed.
+//! A connection that was not redirected is the node's own (`node_calls.rs`), or is closed.
 
 use super::client_address::Source;
 use super::http::connection;
 use super::http::headers::Peer;
 use super::worker::Worker;
-use super::{access, by_address, direct, stream};
+use super::{access, by_address, direct, node_calls, stream};
 use nodectl_model::routes::instances;
 use nodectl_model::routes::internal::{HTTP_PORT, number_of};
 use nodectl_model::routes::policy::{Caller, Callers};
@@ -40,6 +40,8 @@ pub struct ContainerConnections {
 pub struct Entered {
     /// The number of the destination app; 0 if only another node knows it.
     pub number: u16,
+    /// Its requests are logged only if they fail.
+    pub is_quiet: bool,
     from: IpAddr,
     caller: OnceCell<Arc<Caller>>,
     count: Rc<RefCell<(usize, HashMap<IpAddr, usize>)>>,
@@ -78,16 +80,42 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
 }
 
 fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
-    let Some((number, index, port)) = destination(&stream) else {
+    let meant = original_destination(&stream);
+    let Some(((number, index), port)) = meant.and_then(|to| Some((app_at(*to.ip())?, to.port()))) else {
+        if peer.ip().is_loopback() {
+            return node_calls::take(worker, stream);
+        }
         return take_by_address(worker, stream, peer);
     };
-    let Some(entered) = worker.inside.enter(most(worker), number, peer.ip()) else {
+    match worker.inside.enter(most(worker), number, peer.ip()) {
+        Some(entered) => spawn(worker, stream, entered, index, port),
+        None => stream::cut(&stream),
+    }
+}
+
+/// Serves a connection of the node as that of a container which is `caller`.
+pub fn take_from_node(
+    worker: &Rc<Worker>,
+    stream: TcpStream,
+    to: SocketAddrV4,
+    caller: Arc<Caller>,
+    is_quiet: bool,
+) {
+    let Some((number, index)) = app_at(*to.ip()) else { return stream::cut(&stream) };
+    let Some(mut entered) = worker.inside.enter(most(worker), number, Ipv4Addr::LOCALHOST.into()) else {
         return stream::cut(&stream);
     };
+    entered.caller = OnceCell::from(caller);
+    entered.is_quiet = is_quiet;
+    spawn(worker, stream, entered, index, to.port());
+}
 
+fn spawn(worker: &Rc<Worker>, stream: TcpStream, entered: Entered, index: Option<u16>, port: u16) {
+    let number = entered.number;
     if port == HTTP_PORT && index.is_none() {
+        let peer = Peer::new(entered.from);
         worker.spawn_connection(|registration, watched, signals| {
-            connection::serve(registration, stream, Peer::new(peer.ip()), Some(entered), watched, signals)
+            connection::serve(registration, stream, peer, Some(entered), watched, signals)
         });
     } else {
         // A drain does not ask a TCP connection to close; it gets the same time as a request.
@@ -148,13 +176,11 @@ fn original_destination(stream: &TcpStream) -> Option<SocketAddrV4> {
     SockRef::from(stream).original_dst_v4().ok()?.as_socket_ipv4()
 }
 
-/// Returns the original destination: the app's number, the slot's index if it is an instance's address, and the
-/// port. `None` for any other address.
-fn destination(stream: &TcpStream) -> Option<(u16, Option<u16>, u16)> {
-    let meant = original_destination(stream)?;
-    match instances::parse_address(*meant.ip()) {
-        Some((number, index)) => Some((number, Some(index), meant.port())),
-        None => Some((number_of(*meant.ip())?, None, meant.port())),
+/// Returns the app's number, and the slot's index if the address is an instance's. `None` for any other address.
+fn app_at(address: Ipv4Addr) -> Option<(u16, Option<u16>)> {
+    match instances::parse_address(address) {
+        Some((number, index)) => Some((number, Some(index))),
+        None => Some((number_of(address)?, None)),
     }
 }
 
@@ -177,7 +203,13 @@ impl ContainerConnections {
         }
         count.0 += 1;
         count.1.insert(from, of_one + 1);
-        Some(Entered { number, from, caller: OnceCell::new(), count: Rc::clone(&self.count) })
+        Some(Entered {
+            number,
+            is_quiet: false,
+            from,
+            caller: OnceCell::new(),
+            count: Rc::clone(&self.count),
+        })
     }
 
     /// Reserves a slot for waiting, which is released on drop.

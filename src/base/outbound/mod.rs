@@ -1,5 +1,7 @@
-//! Connections to services outside the cluster: name resolution, TLS trust and HTTP clients.
+//! Connections to services outside the cluster: name resolution, TLS trust and HTTP clients. `apps` has the
+//! exception: a URL that names an app of the cluster.
 
+pub mod apps;
 pub mod names;
 #[cfg(target_os = "linux")]
 pub mod port;
@@ -40,7 +42,7 @@ impl Resolve for HostResolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
             let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, names::resolve_all(name.as_str())).await;
-            let ips = lookup.map_err(|_| names::Error::Timeout)??;
+            let ips = lookup.map_err(|_| names::failure_of(name.as_str(), names::Error::Timeout))??;
             Ok(Box::new(ips.into_iter().map(|ip| SocketAddr::new(ip, 0))) as Addrs)
         })
     }

@@ -6,6 +6,7 @@ use hickory_resolver::config::{LookupIpStrategy, NameServerConfig, ResolveHosts,
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{RData, RecordType};
 use hickory_resolver::{Resolver, ResolverBuilder};
+use nodectl_model::routes::internal::{app_of_full_name, is_internal};
 use nodectl_model::syntax::text::without_mark;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -25,6 +26,10 @@ pub enum Error {
     Timeout,
     #[error("the name is not in {HOSTS}, and the DNS lookup failed: {0}")]
     Dns(String),
+    #[error("this setting cannot lead to an app's internal name: give the app a route, and use that host")]
+    App,
+    #[error("the node's name servers do not resolve it; for an app, write APP.TENANT.tenant.internal")]
+    Internal,
 }
 
 /// The addresses of `host`, IPv4 first. DNS is asked for IPv6 addresses only if this host has no route to any other.
@@ -72,6 +77,11 @@ async fn look_up(host: &str, strategy: LookupIpStrategy) -> Result<Vec<IpAddr>, 
         return Ok(listed);
     }
 
+    // Its users connect through `apps`, which needs no address. In a container, DNS has these names.
+    if super::apps::is_installed() && app_of_full_name(host).is_some() {
+        return Err(Error::App);
+    }
+
     let (mut builder, has_servers) = match Resolver::builder_tokio() {
         Ok(builder) => (builder, true),
         Err(_) => fallback_resolver(&read(RESOLV_CONF)),
@@ -82,9 +92,18 @@ async fn look_up(host: &str, strategy: LookupIpStrategy) -> Result<Vec<IpAddr>, 
     let resolver = builder.build().map_err(|error| Error::Dns(error.to_string()))?;
     match resolver.lookup_ip(host).await {
         Ok(found) => Ok(found.iter().collect()),
-        Err(error) if error.is_no_records_found() => Err(Error::NotFound),
-        Err(_) if !has_servers => Err(Error::NoServers),
-        Err(error) => Err(Error::Dns(error.to_string())),
+        Err(error) if error.is_no_records_found() => Err(failure_of(host, Error::NotFound)),
+        Err(_) if !has_servers => Err(failure_of(host, Error::NoServers)),
+        Err(error) => Err(failure_of(host, Error::Dns(error.to_string()))),
+    }
+}
+
+/// A node's failed lookup of a name below `internal` more likely means an app than an outage of DNS.
+pub(super) fn failure_of(host: &str, cause: Error) -> Error {
+    if super::apps::is_installed() && is_internal(host.trim_end_matches('.')) {
+        Error::Internal
+    } else {
+        cause
     }
 }
 

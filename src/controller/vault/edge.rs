@@ -48,6 +48,7 @@ impl Vault {
             is_draining: is_draining(state, node),
             has_ssh_keys: state.settings_under(SSH_KEYS).next().is_some(),
             https_port: None,
+            node_key: None,
             controls: state.controls(),
             dashboard: DashboardEdge::of(state, node, Key(*self.at(state).derive_key(KEY_PURPOSE))),
         })

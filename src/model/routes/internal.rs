@@ -8,7 +8,7 @@ use super::policy::CallerPolicy;
 use super::project::ProjectService;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -66,6 +66,24 @@ impl Internal {
     }
 }
 
+/// Checks that `port` is among the `served` ports of an app's address.
+///
+/// # Errors
+/// The ports that work.
+pub fn check_port(app: &AppKey, served: impl Iterator<Item = u16>, port: u16) -> Result<(), String> {
+    let served: BTreeSet<u16> = served.collect();
+    if served.contains(&port) {
+        return Ok(());
+    }
+
+    let advice = if served.contains(&HTTP_PORT) {
+        "use http:// without a port, which leads to the port of its main process, or give it a [[tcp]] service"
+    } else {
+        "give it a [[tcp]] service with that port"
+    };
+    Err(format!("the internal name of {} has no service on port {port}: {advice}", app.qualified()))
+}
+
 /// The network that all addresses are in.
 pub fn range() -> (Ipv4Addr, u8) {
     (RANGE, RANGE_PREFIX_LEN)
@@ -103,6 +121,15 @@ pub fn parse_qualified_host(host: &str) -> Option<(Option<&str>, &str, &str)> {
     let (rest, tenant) = rest.rsplit_once('.')?;
     let (process, app) = rest.split_once('.').map_or((None, rest), |(process, app)| (Some(process), app));
     Some((process, app, tenant))
+}
+
+/// The app in `[[SLOT.]PROCESS.]APP.TENANT.tenant.internal`. No other network uses that zone, so only these names
+/// lead a node to an app: a company's own `.internal` names must stay what they are, whatever app is deployed.
+pub fn app_of_full_name(host: &str) -> Option<AppKey> {
+    let host = host.trim_end_matches('.').to_ascii_lowercase();
+    let labels: Vec<&str> = host.split('.').collect();
+    let [.., app, tenant, TENANT_ZONE, DOMAIN] = labels[..] else { return None };
+    Some(AppKey { tenant: TenantName::new(tenant).ok()?, app: AppName::new(app).ok()? })
 }
 
 /// The apps whose internal names are in `text`, as a container of `tenant` means them. They need not exist.

@@ -81,6 +81,15 @@ pub struct Source {
     pub app: Option<AppName>,
 }
 
+/// The party for which a node connects to an app, as it does for a log sink or an alert receiver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Requester {
+    /// A setting of the whole cluster, which reaches every app.
+    Cluster,
+    /// A setting of a tenant or of one app, which reaches what their containers may.
+    Tenant(Source),
+}
+
 /// The rule that denies a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
@@ -115,6 +124,40 @@ impl Caller {
             instance: None,
             server: None,
         }
+    }
+}
+
+impl Requester {
+    pub fn of_tenant(tenant: TenantName) -> Self {
+        Self::Tenant(Source { tenant, app: None })
+    }
+
+    pub fn of_app(app: &AppKey) -> Self {
+        Self::Tenant(Source { tenant: app.tenant.clone(), app: Some(app.app.clone()) })
+    }
+
+    /// The identity of its connections to `callee`. A setting that names an app declares it, as `depends_on` does.
+    pub fn caller_of(&self, callee: &AppKey) -> Caller {
+        let Source { tenant, app } = match self {
+            Self::Cluster => Source { tenant: callee.tenant.clone(), app: None },
+            Self::Tenant(source) => source.clone(),
+        };
+        Caller { app, depends_on: [callee.clone()].into(), ..Caller::of_tenant(tenant) }
+    }
+
+    /// Checks a connection to `callee`, which has `policy`.
+    ///
+    /// # Errors
+    /// The remedy, which does not reveal whether `callee` exists.
+    pub fn check(&self, callee: &AppKey, policy: &CallerPolicy) -> Result<(), String> {
+        let Self::Tenant(source) = self else { return Ok(()) };
+        let AppKey { tenant, app } = callee;
+        policy.check(&self.caller_of(callee), callee).map_err(|_| {
+            format!(
+                "{tenant}/{app} is in another tenant and does not allow connections from {source}; an owner of \
+                 {tenant} can run `nodectl network allow {app} --from {source} --tenant {tenant}`"
+            )
+        })
     }
 }
 

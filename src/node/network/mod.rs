@@ -42,6 +42,9 @@ pub(crate) async fn connect(context: &Context) -> anyhow::Result<(Option<Bridge>
     let proxy = context.supervisor.clone();
     let inside = proxy.inside().map(|ports| Inside { tcp: ports.tcp, names: ports.names });
     network.set_inside(inside).await?;
+    if let Some(dialer) = proxy.app_dialer(network.gateway()) {
+        nodectl_base::outbound::apps::install(Box::new(dialer));
+    }
 
     let answers_names = inside.is_some_and(|ports| ports.names.is_some());
     let problems = network.diagnose().await.unwrap_or_default();

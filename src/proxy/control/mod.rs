@@ -4,6 +4,7 @@ pub(super) mod callers;
 pub(super) mod changed_entries;
 pub(super) mod convert;
 pub(super) mod descriptors;
+pub(super) mod dialer;
 mod gate;
 pub(super) mod handover;
 pub(super) mod link;

@@ -21,6 +21,7 @@ mod upstream;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use names::{Found, Names};
 pub(crate) use serve::run_for_callers;
 pub use serve::{Sockets, run};
 

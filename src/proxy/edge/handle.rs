@@ -6,6 +6,7 @@ use crate::Error;
 use crate::control::wire;
 use nodectl_model::edge::EdgeConfig;
 use nodectl_model::ingress::certificate_set::CertificateSet;
+use nodectl_model::sign_in::signed::Key;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
@@ -20,6 +21,7 @@ pub struct EdgeHandle {
     /// On-demand names, from the proxy and back to it.
     pub(crate) wanted: broadcast::Sender<String>,
     pub(crate) refused: broadcast::Sender<String>,
+    pub(crate) node_key: Key,
     workers: usize,
 }
 
@@ -50,6 +52,7 @@ impl EdgeHandle {
             listeners: watch::Sender::new(adopted),
             wanted: broadcast::Sender::new(NAMES_QUEUED),
             refused: broadcast::Sender::new(NAMES_QUEUED),
+            node_key: Key(nodectl_base::clock::random_bytes()),
             workers,
         }
     }
@@ -59,7 +62,8 @@ impl EdgeHandle {
         self.listeners.subscribe()
     }
 
-    pub fn publish(&self, config: EdgeConfig, certificates: CertificateSet) {
+    pub fn publish(&self, mut config: EdgeConfig, certificates: CertificateSet) {
+        config.node_key = Some(self.node_key.clone());
         self.config.send_replace(Some(Arc::new(Published { config, certificates })));
     }
 

@@ -21,6 +21,7 @@ use nodectl_model::edge::{EdgeConfig, PROBE_RESPONSE, TcpTarget};
 use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::certificate_set::CertificateChanges;
 use nodectl_model::sign_in::edge::DashboardEdge;
+use nodectl_model::sign_in::signed::Key;
 use rustls::ServerConfig;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -43,6 +44,8 @@ pub struct Edge {
     is_draining: bool,
     https_port: Option<u16>,
     dashboard: Option<DashboardEdge>,
+    /// A hash, whose comparison takes constant time.
+    node_key: Option<blake3::Hash>,
     pub controls: controls::Controls,
 }
 
@@ -77,6 +80,7 @@ impl Edge {
             is_draining: config.is_draining,
             https_port: config.https_port,
             dashboard: config.dashboard,
+            node_key: config.node_key.map(|key| blake3::hash(&key.0)),
             controls: controls::Controls::new(config.controls),
         })
     }
@@ -104,6 +108,10 @@ impl Edge {
 
     pub fn dashboard(&self) -> Option<&DashboardEdge> {
         self.dashboard.as_ref()
+    }
+
+    pub fn is_node_key(&self, key: &Key) -> bool {
+        self.node_key == Some(blake3::hash(&key.0))
     }
 
     /// The response of a built-in endpoint, on any host. Unknown challenge tokens go on to the app,

@@ -60,6 +60,11 @@ pub struct Client {
 }
 
 impl Client {
+    /// A log sink's requests would feed the log that it ships.
+    fn is_quiet(&self) -> bool {
+        self.inside.as_ref().is_some_and(|entered| entered.is_quiet)
+    }
+
     fn kind(&self, request: &Parts) -> PeerKind {
         match self.inside {
             Some(_) => PeerKind::Container,
@@ -135,7 +140,7 @@ async fn serve_request(
             let affinity =
                 route.service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
             let (service, preferred_release) = route.service.assign(affinity, || worker.random());
-            let only_failures = route.options().access_log == Some(false);
+            let only_failures = client.is_quiet() || route.options().access_log == Some(false);
             active.belongs_to(&service.counters);
             active.log =
                 Some(service.log.begin(&parts, &host.name, id.as_bytes(), origin, began, only_failures));

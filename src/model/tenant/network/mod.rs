@@ -13,6 +13,7 @@
 mod authenticators;
 mod edit;
 mod explain;
+mod hosts;
 
 use crate::ClusterState;
 use crate::app::network::NetworkSpec;

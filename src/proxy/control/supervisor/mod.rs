@@ -9,6 +9,7 @@ mod task;
 
 use super::callers::CallerHandle;
 use super::changed_entries::ChangedEntries;
+use super::dialer::AppDialer;
 use super::sockets::{Inside, Sockets};
 use super::spawn::{self, First, ProxyProcess};
 use super::{convert, handover, wire};
@@ -23,7 +24,7 @@ use nodectl_model::routes::counted::Unanswered;
 use nodectl_model::routes::{DeltaRefused, RoutingTable, TableDelta};
 use nodectl_pki::Credentials;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -400,6 +401,12 @@ impl Supervisor {
     /// The ports on the container gateway; `None` without containers, or if binding failed.
     pub fn inside(&self) -> Option<Inside> {
         self.inside
+    }
+
+    /// The way for the node's own connections to apps; `None` as for [`Self::inside`].
+    pub fn app_dialer(&self, gateway: IpAddr) -> Option<AppDialer> {
+        let proxy = SocketAddr::new(gateway, self.inside?.tcp);
+        Some(AppDialer { proxy, key: self.edge.node_key.clone(), tables: self.tables() })
     }
 
     /// Drains the proxy (for at most `Limits::shutdown_drain`), stops it and closes its sockets.
