@@ -114,8 +114,13 @@ pub fn list(state: &ClusterState) -> Vec<String> {
     state.readable(&DESTINATION_LIST, ALERT_DESTINATIONS).unwrap_or_default()
 }
 
-/// Whether one of `destinations` covers the address that the receiver's messages go to.
+/// Whether one of `destinations` covers the address that the receiver's messages go to. For an app of the cluster, the
+/// network policy decides instead.
 pub fn is_allowed(destinations: &[String], receiver: &Receiver, endpoint: &Endpoint) -> bool {
+    if receiver.app_call(endpoint).is_some() {
+        return true;
+    }
+
     // ntfy takes its messages at the parent of the topic's path.
     let derived = Chat::of(receiver.kind).and_then(|chat| chat.post_url(&endpoint.url));
     let url = derived.as_ref().unwrap_or(&endpoint.url);

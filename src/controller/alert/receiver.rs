@@ -7,9 +7,12 @@ use super::records::Alert;
 use super::rules::RECEIVER_FAILING;
 use data_encoding::BASE64;
 use lettre::message::Mailbox;
+use nodectl_base::outbound::apps::Call;
+use nodectl_model::ClusterState;
 use nodectl_model::app::alert::parse_team;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::ids::TenantName;
+use nodectl_model::routes::policy::Requester;
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use rustls::pki_types::CertificateDer;
@@ -118,6 +121,36 @@ pub struct Receiver {
 impl Receiver {
     pub fn takes_alerts(&self) -> bool {
         self.kind != Kind::Heartbeat
+    }
+
+    /// The connection to the receiver, if that is an app of the cluster.
+    pub(super) fn app_call(&self, endpoint: &Endpoint) -> Option<Call> {
+        let tenant = self.owner.as_ref().map(|owner| owner.tenant.clone());
+        Call::to_host(
+            endpoint.host(),
+            self.port(endpoint),
+            tenant.map_or(Requester::Cluster, Requester::of_tenant),
+        )
+    }
+
+    pub(super) fn port(&self, endpoint: &Endpoint) -> u16 {
+        endpoint.url.port_or_known_default().unwrap_or(self.tls.unwrap_or(SmtpTls::Starttls).default_port())
+    }
+
+    /// Gives `endpoint` the full name of the app that it names, if any. `tenant` is `None` for the cluster's receivers.
+    pub fn qualify(
+        &self,
+        state: &ClusterState,
+        tenant: Option<TenantName>,
+        endpoint: &mut Endpoint,
+    ) -> Result<(), String> {
+        let requester = tenant.map_or(Requester::Cluster, Requester::of_tenant);
+        match state.full_internal_name(&requester, endpoint.host(), self.port(endpoint))? {
+            Some(host) => {
+                endpoint.url.set_host(Some(&host)).map_err(|error| format!("invalid URL ({error})"))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Whether the alert is of the receiver's tenant, if it has one.

@@ -89,6 +89,9 @@ pub struct Sink {
     pub created_ms: u64,
     /// Unset in sinks that version 0.3 added. Their receivers get JSON, and may acknowledge bytes they cannot read.
     pub prefers_protobuf: bool,
+    /// The app that receives the lines, as `APP` or `APP.TENANT`. It is derived from the URL, and not stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub collector: Option<String>,
 }
 
 impl Sink {
@@ -100,6 +103,11 @@ impl Sink {
             Protocol::Otlp => Encoding::OtlpJson,
             Protocol::Loki => Encoding::LokiJson,
         }
+    }
+
+    /// Whether shipping the app's output would loop: a collector that prints what it receives would get it again.
+    fn would_loop(&self, name: &str) -> bool {
+        self.collector.as_deref() == Some(name) && self.app.is_none()
     }
 
     /// `name` is `APP` or `APP.TENANT`.

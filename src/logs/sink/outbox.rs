@@ -249,8 +249,11 @@ impl Outbox {
 
     fn streams(&self) -> Vec<(String, Arc<str>, Shared)> {
         let shipped = self.archive.streams().into_iter().filter(|(key, _)| {
-            let is_shipped =
-                key.kind == Kind::Output || (key.kind == Kind::Access && self.sink.ships_access_log);
+            let is_shipped = match key.kind {
+                Kind::Output => !self.sink.would_loop(&key.app),
+                Kind::Access => self.sink.ships_access_log,
+                _ => false,
+            };
             is_shipped && self.sink.covers(&key.app)
         });
         shipped.map(|(key, shared)| (key.path(), key.app.into(), shared)).collect()

@@ -1,6 +1,7 @@
 //! Delivers to OTLP and Loki. `Exporter` decides the requests, and what their responses mean.
 
 use super::ship::{BATCH_BYTES, Failure, IDLE_PAUSE, Shipper, failure};
+use nodectl_base::outbound::apps::Call;
 use nodectl_base::outbound::{self, tls};
 use nodectl_logs::sink::{Exporter, Request, Response};
 use std::convert::Infallible;
@@ -37,7 +38,9 @@ pub(super) async fn deliver(shipper: &mut Shipper) -> Result<Infallible, Failure
 }
 
 fn client(shipper: &Shipper) -> reqwest::Result<reqwest::Client> {
-    let builder = outbound::http_client()
+    let builder = shipper
+        .app_call()
+        .map_or_else(outbound::http_client, Call::http_client)
         .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
         // A redirect could carry the headers elsewhere, or turn the POST into a GET that passes for a delivery.
         .redirect(reqwest::redirect::Policy::none())

@@ -1,10 +1,12 @@
 //! Runs one task for each sink, which delivers its outbox and retries with backoff.
 
 use super::{Configs, http, syslog};
+use nodectl_base::outbound::apps::Call;
 use nodectl_base::outbound::tls;
 use nodectl_logs::Archive;
 use nodectl_logs::sink::{Endpoint, Outbox, Protocol, Sink};
 use nodectl_model::backoff::Backoff;
+use nodectl_model::routes::policy::Requester;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
@@ -105,6 +107,17 @@ async fn ship(archive: Arc<Archive>, sink: Sink, endpoint: Endpoint, node: Strin
 }
 
 impl Shipper {
+    /// The connection to the sink, if that is an app of the cluster.
+    pub fn app_call(&self) -> Option<Call> {
+        let requester = match (&self.sink.tenant, &self.sink.app) {
+            (None, _) => Requester::Cluster,
+            (Some(tenant), None) => Requester::Tenant(tenant.parse().ok()?),
+            (Some(tenant), Some(app)) => Requester::Tenant(format!("{tenant}/{app}").parse().ok()?),
+        };
+        let call = Call::to_host(&self.endpoint.host, self.endpoint.port, requester)?;
+        Some(Call { is_quiet: true, ..call })
+    }
+
     /// Returns the number of lines taken, and their encoding.
     pub async fn take(&self, bytes_max: usize) -> Result<(usize, Vec<u8>), Failure> {
         let (encoding, node) = (self.sink.encoding(), self.node.clone());

@@ -35,7 +35,7 @@ pub(super) async fn deliver(shipper: &mut Shipper) -> Result<Infallible, Failure
         }
         is_first = false;
 
-        let mut connection = connect(&connector, &shipper.endpoint.host, shipper.endpoint.port).await?;
+        let mut connection = connect(&connector, shipper).await?;
         let opened = Instant::now();
         loop {
             match frames.is_empty() {
@@ -56,9 +56,18 @@ pub(super) async fn deliver(shipper: &mut Shipper) -> Result<Infallible, Failure
     }
 }
 
-async fn connect(connector: &TlsConnector, host: &str, port: u16) -> Result<Connection, Failure> {
+async fn connect(connector: &TlsConnector, shipper: &Shipper) -> Result<Connection, Failure> {
+    let host = &shipper.endpoint.host;
     let name =
-        ServerName::try_from(host.to_owned()).map_err(|error| failure("invalid host", &error.to_string()))?;
+        ServerName::try_from(host.clone()).map_err(|error| failure("invalid host", &error.to_string()))?;
+    let socket = match shipper.app_call() {
+        Some(call) => within("could not connect", CONNECT_TIMEOUT, call.connect()).await?,
+        None => connect_outside(host, shipper.endpoint.port).await?,
+    };
+    within("the TLS handshake failed", CONNECT_TIMEOUT, connector.connect(name, socket)).await
+}
+
+async fn connect_outside(host: &str, port: u16) -> Result<TcpStream, Failure> {
     let addresses = match host.parse::<std::net::IpAddr>() {
         Ok(address) => vec![address],
         Err(_) => {
@@ -71,10 +80,7 @@ async fn connect(connector: &TlsConnector, host: &str, port: u16) -> Result<Conn
     let mut last = failure("could not connect", "the host has no address");
     for address in addresses {
         match within("could not connect", CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
-            Ok(socket) => {
-                return within("the TLS handshake failed", CONNECT_TIMEOUT, connector.connect(name, socket))
-                    .await;
-            }
+            Ok(socket) => return Ok(socket),
             Err(error) => last = error,
         }
     }

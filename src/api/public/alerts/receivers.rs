@@ -68,7 +68,8 @@ impl Api {
         AppName::new(&name.short)
             .map_err(|error| Fault::Invalid(NameError { kind: "receiver", ..error }.to_string()))?;
 
-        let (receiver, endpoint) = parse(request).map_err(Fault::Invalid)?;
+        let (receiver, mut endpoint) = parse(request).map_err(Fault::Invalid)?;
+        receiver.qualify(state, name.tenant.clone(), &mut endpoint).map_err(Fault::Invalid)?;
         check_room(&Records::of(state), &name)?;
         if name.tenant.is_some() {
             check_destination(state, &receiver, &endpoint)?;

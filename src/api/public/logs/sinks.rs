@@ -17,6 +17,8 @@ use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::services::LOG_SINKS as SINKS;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::{AppName, NameError, TenantName};
+use nodectl_model::routes::internal::app_of_full_name;
+use nodectl_model::routes::policy::Requester;
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
 use nodectl_proto::v1::node_logs_client::NodeLogsClient;
@@ -38,11 +40,19 @@ impl Api {
         let state = self.view(false).await?.state;
         state.check_outside_effect("ship logs")?;
 
-        let (mut sink, endpoint) = parse(&request)?;
+        let mut sink = parse(&request)?;
+        let mut requester = Requester::Cluster;
         if !request.app.is_empty() {
-            sink.app = Some(scope.app(&state, &request.app)?.key.app.to_string());
+            let app = scope.app(&state, &request.app)?;
+            sink.app = Some(app.key.app.to_string());
+            requester = Requester::of_app(&app.key);
+        } else if !scope.tenant.is_default() {
+            requester = Requester::of_tenant(scope.tenant.clone());
         }
-        sink.tenant = (sink.app.is_some() || !scope.tenant.is_default()).then(|| scope.tenant.to_string());
+        sink.tenant = (requester != Requester::Cluster).then(|| scope.tenant.to_string());
+
+        let endpoint = parse_endpoint(&state, &requester, sink.protocol, &request)?;
+        sink.destination = endpoint.origin();
 
         let key = format!("{SINKS}{}", sink.name);
         let old = state.read(&SINK, &key)?;
@@ -134,8 +144,8 @@ impl Api {
     }
 }
 
-/// Leaves the sink's scope and time of creation unset.
-fn parse(request: &v1::AddLogSinkRequest) -> Result<(Sink, Endpoint), Fault> {
+/// Leaves the sink's scope, destination and time of creation unset.
+fn parse(request: &v1::AddLogSinkRequest) -> Result<Sink, Fault> {
     AppName::new(&request.name)
         .map_err(|error| Fault::Invalid(NameError { kind: "sink", ..error }.to_string()))?;
     let protocol = Protocol::ALL.into_iter().find(|known| known.as_str() == request.kind);
@@ -156,24 +166,42 @@ fn parse(request: &v1::AddLogSinkRequest) -> Result<(Sink, Endpoint), Fault> {
         ));
     }
 
-    let destination = Destination {
-        protocol,
-        url: &request.url,
-        password: &request.password,
-        headers: &request.headers,
-        allows_cleartext_credentials: request.insecure,
-    };
-    let endpoint = destination.parse().map_err(to_fault)?;
-    let sink = Sink {
+    Ok(Sink {
         name: request.name.clone(),
         protocol,
-        destination: endpoint.origin(),
         ships_access_log: !request.skip_access_log,
         ca_pem: ca_pem.clone(),
         prefers_protobuf: protocol == Protocol::Otlp,
         ..Sink::default()
+    })
+}
+
+fn parse_endpoint(
+    state: &ClusterState,
+    requester: &Requester,
+    protocol: Protocol,
+    request: &v1::AddLogSinkRequest,
+) -> Result<Endpoint, Fault> {
+    let parse = |allows_cleartext_credentials: bool| {
+        let destination = Destination {
+            protocol,
+            url: &request.url,
+            password: &request.password,
+            headers: &request.headers,
+            allows_cleartext_credentials,
+        };
+        destination.parse().map_err(to_fault)
     };
-    Ok((sink, endpoint))
+
+    // The way to an app is encrypted between nodes.
+    let mut endpoint = parse(true)?;
+    match state.full_internal_name(requester, &endpoint.host, endpoint.port).map_err(Fault::Invalid)? {
+        Some(host) => {
+            endpoint.host = host;
+            Ok(endpoint)
+        }
+        None => parse(request.insecure),
+    }
 }
 
 fn stored(state: &ClusterState) -> Vec<Sink> {
@@ -194,7 +222,8 @@ pub(super) fn active(state: &ClusterState, vault: &Vault) -> Vec<(Sink, Endpoint
     let opened = sinks.filter_map(|sink| {
         let secret = vault.open_setting(state, &format!("{SINKS}{}", sink.name)).ok()?;
         let endpoint: Endpoint = serde_json::from_slice(secret.expose()).ok()?;
-        Some((sink, endpoint))
+        let collector = app_of_full_name(&endpoint.host).map(|app| app.dotted());
+        Some((Sink { collector, ..sink }, endpoint))
     });
     opened.collect()
 }

@@ -2,6 +2,7 @@
 
 use super::{Failure, TIMEOUT, timed_out};
 use crate::alert::receiver::{Endpoint, Kind, Receiver};
+use nodectl_base::outbound::apps::Call;
 use nodectl_base::outbound::{self, tls};
 use reqwest::header::HeaderMap;
 use reqwest::{Response, StatusCode, Url};
@@ -19,7 +20,9 @@ const UNKNOWN_WEBHOOK: u64 = 10015;
 pub(super) fn client(receiver: &Receiver, endpoint: &Endpoint) -> Result<reqwest::Client, String> {
     // Fails only if a provider is installed already.
     let _ = nodectl_base::outbound::tls::provider().install_default();
-    let mut builder = outbound::http_client()
+    let mut builder = receiver
+        .app_call(endpoint)
+        .map_or_else(outbound::http_client, Call::http_client)
         .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
         // Following a redirect could turn the POST into a GET, which would pass for a delivery.
         .redirect(reqwest::redirect::Policy::none())

@@ -24,13 +24,8 @@ pub(super) async fn send(
     body: String,
 ) -> Result<Vec<String>, Failure> {
     let tls = receiver.tls.unwrap_or(SmtpTls::Starttls);
-    let port = endpoint.url.port().unwrap_or(tls.default_port());
-
-    let ips = names::resolve(endpoint.host())
-        .await
-        .map_err(|error| format!("could not resolve the host: {error}"))?;
     let session = Session {
-        addresses: ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect(),
+        addresses: addresses(receiver, endpoint).await?,
         host: endpoint.host().to_owned(),
         hello: greeting(&receiver.from)?,
         tls,
@@ -48,6 +43,17 @@ pub(super) async fn send(
         .map_err(|error| format!("could not start a thread: {error}"))?;
 
     result.await.unwrap_or_else(|_| Err("the SMTP client panicked".to_owned().into()))
+}
+
+async fn addresses(receiver: &Receiver, endpoint: &Endpoint) -> Result<Vec<SocketAddr>, String> {
+    if let Some(call) = receiver.app_call(endpoint) {
+        return Ok(vec![call.listen_once().await.map_err(|error| format!("could not connect: {error}"))?]);
+    }
+
+    let ips = names::resolve(endpoint.host())
+        .await
+        .map_err(|error| format!("could not resolve the host: {error}"))?;
+    Ok(ips.into_iter().map(|ip| SocketAddr::new(ip, receiver.port(endpoint))).collect())
 }
 
 fn compose(receiver: &Receiver, subject: String, body: String) -> Result<Message, String> {
