@@ -105,5 +105,6 @@ impl Access {
 
     pub fn destinations(&self, state: &ClusterState) -> Destinations {
         Destinations::new(state, &self.app.tenant, self.connection.exempt.clone())
+            .with_repository(&self.connection.url, &self.app)
     }
 }

@@ -76,7 +76,7 @@ impl Issuer {
     pub(super) async fn account(&self, directory: &str, hints: Hints) -> Result<Account, Error> {
         let _guard = self.account_lock.lock().await;
         let state = self.raft.view().state;
-        let client = Client::new(IngressOption::AcmeCa.get(&state), hints)?;
+        let client = Client::new(directory, IngressOption::AcmeCa.get(&state), hints)?;
         let builder = Account::builder_with_http(Box::new(client));
 
         let stored = self.vault.open_setting(&state, &account_key(&state, directory)).ok();

@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use nodectl_base::outbound::apps::Call;
+use nodectl_model::routes::policy::Requester;
 use serde::de::DeserializeOwned;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -55,12 +57,14 @@ pub(super) struct Client {
 
 impl Client {
     /// Trusts the system's roots and those in `extra_roots` (PEM).
-    pub fn new(extra_roots: Option<&str>, hints: Hints) -> Result<Self, Error> {
+    pub fn new(directory: &str, extra_roots: Option<&str>, hints: Hints) -> Result<Self, Error> {
         // Fails only if a provider is installed already.
         let _ = nodectl_base::outbound::tls::provider().install_default();
         let roots = reqwest::Certificate::from_pem_bundle(extra_roots.unwrap_or_default().as_bytes())
             .map_err(other)?;
-        let builder = nodectl_base::outbound::http_client()
+        let app = directory.parse().ok().and_then(|url: reqwest::Url| Call::to_url(&url, Requester::Cluster));
+        let builder = app
+            .map_or_else(nodectl_base::outbound::http_client, Call::http_client)
             .https_only(true)
             .timeout(REQUEST_TIMEOUT)
             .tls_certs_merge(roots);

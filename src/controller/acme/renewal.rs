@@ -132,7 +132,7 @@ impl<'a> Source<'a> {
             renewal_info: Option<String>,
         }
 
-        let client = Client::new(IngressOption::AcmeCa.get(state), Hints::default())?;
+        let client = Client::new(directory, IngressOption::AcmeCa.get(state), Hints::default())?;
         let (listed, _) = client.get::<Directory>(directory).await?;
         Ok(listed.renewal_info.map(|url| Self { client, directory, url: url.trim_end_matches('/').into() }))
     }

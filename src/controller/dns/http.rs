@@ -1,7 +1,9 @@
 //! The HTTP requests to Cloudflare and to webhooks.
 
 use super::Error;
+use nodectl_base::outbound::apps::Call;
 use nodectl_base::outbound::{self, tls};
+use nodectl_model::routes::policy::Requester;
 use reqwest::{RequestBuilder, StatusCode, Url};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -32,7 +34,8 @@ impl Response {
 pub(super) fn client(url: &Url, ca_pem: &str) -> Result<reqwest::Client, Error> {
     // Fails only if a provider is installed already.
     let _ = nodectl_base::outbound::tls::provider().install_default();
-    let mut builder = outbound::http_client()
+    let mut builder = Call::to_url(url, Requester::Cluster)
+        .map_or_else(outbound::http_client, Call::http_client)
         .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
         // Following a redirect could turn a POST into a GET, which would pass for a change.
         .redirect(reqwest::redirect::Policy::none())

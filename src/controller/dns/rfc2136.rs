@@ -9,8 +9,10 @@ use domain::rdata::AllRecordData;
 use domain::rdata::tsig::Time48;
 use domain::tsig::{Algorithm, ClientTransaction, Key, KeyName, ValidationError};
 use nodectl_base::clock;
+use nodectl_base::outbound::apps::Call;
 use nodectl_base::outbound::names;
 use nodectl_model::dns::is_within;
+use nodectl_model::routes::policy::Requester;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -300,6 +302,16 @@ fn too_large<E>(_: E) -> Error {
     Error::new("the DNS message is too large")
 }
 
+async fn connect(host: &str, port: u16) -> std::io::Result<TcpStream> {
+    if let Some(call) = Call::to_host(host, port, Requester::Cluster) {
+        return call.connect().await;
+    }
+
+    let ips = names::resolve(host).await.map_err(std::io::Error::other)?;
+    let addresses: Vec<SocketAddr> = ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
+    TcpStream::connect(&addresses[..]).await
+}
+
 /// `server` is `HOST:PORT`.
 async fn exchange(server: &str, request: Vec<u8>) -> Result<Vec<u8>, Error> {
     let length = u16::try_from(request.len()).map_err(too_large)?;
@@ -307,9 +319,7 @@ async fn exchange(server: &str, request: Vec<u8>) -> Result<Vec<u8>, Error> {
     let port = port.parse().unwrap_or(53);
 
     let exchanged = async {
-        let ips = names::resolve(host).await.map_err(std::io::Error::other)?;
-        let addresses: Vec<SocketAddr> = ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
-        let mut stream = TcpStream::connect(&addresses[..]).await?;
+        let mut stream = connect(host, port).await?;
         stream.write_all(&[&length.to_be_bytes()[..], &request[..]].concat()).await?;
 
         let length = stream.read_u16().await?;

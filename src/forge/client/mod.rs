@@ -13,7 +13,7 @@ pub use transport::Cache;
 
 use crate::git::Destinations;
 use limits::Account;
-use nodectl_base::outbound::{self, tls};
+use nodectl_base::outbound::tls;
 use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Method, StatusCode, Url};
 use serde::{Deserialize, Serialize};
@@ -177,8 +177,8 @@ impl Client {
         let (host, port) = endpoint
             .host_and_port()
             .ok_or_else(|| unreachable("its URL must be https or http, without credentials"))?;
-        let addresses =
-            destinations.resolve(&host, port).await.map_err(|error| unreachable(&error.to_string()))?;
+        let builder =
+            destinations.http_client(&host, port).await.map_err(|error| unreachable(&error.to_string()))?;
 
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
@@ -195,13 +195,11 @@ impl Client {
             headers.insert(name, value);
         }
 
-        let builder = outbound::http_client()
+        let builder = builder
             .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
             .default_headers(headers)
-            // A redirect to another origin, or a proxy, would bypass the check of the addresses.
+            // A redirect to another origin would bypass the check of the addresses.
             .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .resolve_to_addrs(&host, &addresses)
             .timeout(TIMEOUT)
             .tls_backend_preconfigured(tls::client_config(ca_pem));
         let (http, account) =

@@ -243,12 +243,13 @@ impl Session<'_> {
             return Ok(client.clone());
         }
 
-        let addresses = self.source.destinations.resolve(host, port).await?;
-        let builder = outbound::http_client()
+        let builder = self
+            .source
+            .destinations
+            .http_client(host, port)
+            .await?
             .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
             .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .resolve_to_addrs(host, &addresses)
             .connect_timeout(IDLE_TIMEOUT)
             .read_timeout(IDLE_TIMEOUT)
             .tls_backend_preconfigured(tls::client_config(&self.source.ca_pem()?));

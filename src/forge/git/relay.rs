@@ -6,9 +6,12 @@ use super::Error;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ipnet::Ipv4Net;
-use nodectl_base::outbound::names;
+use nodectl_base::outbound::apps::Call;
+use nodectl_base::outbound::{self, names};
 use nodectl_model::ClusterState;
-use nodectl_model::ids::TenantName;
+use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::routes::internal::app_of_full_name;
+use nodectl_model::routes::policy::Requester;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -32,6 +35,9 @@ pub struct Destinations {
     exempt: Vec<(String, u16)>,
     /// The tenant's egress limit, which has no exemptions.
     egress: Option<Vec<Ipv4Net>>,
+    /// The repository's host, if that is an app, and the app that deploys from it. A redirect or a submodule leads to
+    /// no other app.
+    forge_app: Option<(String, AppKey)>,
 }
 
 impl Destinations {
@@ -40,8 +46,13 @@ impl Destinations {
             groups.iter().filter_map(|name| state.cidr_group(tenant, name)).flatten().collect()
         });
 
-        let mut destinations =
-            Self { node_addresses: BTreeSet::new(), public_listeners: BTreeSet::new(), exempt, egress };
+        let mut destinations = Self {
+            node_addresses: BTreeSet::new(),
+            public_listeners: BTreeSet::new(),
+            exempt,
+            egress,
+            forge_app: None,
+        };
         for node in state.nodes.values() {
             let endpoints = &node.health.endpoints;
             let advertised = node.addresses.iter().chain(&node.hops);
@@ -53,10 +64,33 @@ impl Destinations {
         destinations
     }
 
+    /// Lets `app` fetch from the repository at `url`, if that has the internal name of an app that it may call.
+    pub fn with_repository(mut self, url: &str, app: &AppKey) -> Self {
+        let mut words = url.split(['/', ':', '@']);
+        let host = words.find(|word| app_of_full_name(word).is_some());
+        self.forge_app = host.map(|host| (host.to_owned(), app.clone()));
+        self
+    }
+
+    /// Starts an HTTP client for `host`, which connects only to the addresses that are allowed now.
+    pub async fn http_client(&self, host: &str, port: u16) -> Result<reqwest::ClientBuilder, Error> {
+        if let Some(call) = self.app_call(host, port) {
+            return Ok(call.http_client());
+        }
+        let addresses = self.resolve(host, port).await?;
+        Ok(outbound::http_client().no_proxy().resolve_to_addrs(host, &addresses))
+    }
+
+    fn app_call(&self, host: &str, port: u16) -> Option<Call> {
+        let (_, app) = self.forge_app.as_ref().filter(|(named, _)| named.eq_ignore_ascii_case(host))?;
+        Call::to_host(host, port, Requester::of_app(app))
+    }
+
     /// Keeps only the exemptions of `host`, so that a third party cannot redirect to the others.
     pub(super) fn for_host(&self, host: &str) -> Self {
         let mut destinations = self.clone();
         destinations.exempt.retain(|it| it.0 == host);
+        destinations.forge_app.take_if(|(named, _)| !named.eq_ignore_ascii_case(host));
         destinations
     }
 
@@ -100,6 +134,11 @@ impl Destinations {
     }
 
     async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, Error> {
+        if let Some(call) = self.app_call(host, port) {
+            let refused =
+                |error: io::Error| Error::Refused(format!("could not connect to {host}:{port}: {error}"));
+            return call.connect().await.map_err(refused);
+        }
         let addresses = self.resolve(host, port).await?;
 
         let mut reason = "it has no address".to_owned();

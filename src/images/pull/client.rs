@@ -11,6 +11,7 @@ use super::transport::Transport;
 use super::{Endpoint, EndpointLookup, Error, is_loopback, reason};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, LOCATION, RANGE, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
+use nodectl_base::outbound::apps::Call;
 use nodectl_base::outbound::retry_after;
 use nodectl_model::ids::Digest;
 use reqwest::{Response, Url};
@@ -69,7 +70,10 @@ impl Client {
         };
         let (plain, secure) = (url("http")?, url("https")?);
 
-        let (transport, connections) = (Transport::new(cancel), Connections::new(&endpoint.ca_pem)?);
+        let configured = if endpoint.plain_http { &plain } else { &secure };
+        let call = endpoint.requester.clone().and_then(|requester| Call::to_url(configured, requester));
+        let connections = Connections::new(&endpoint.ca_pem, call.map(|call| (configured.clone(), call)))?;
+        let transport = Transport::new(cancel);
         let may_be_plain = is_loopback(&endpoint.host) && endpoint.ca_pem.is_empty();
         let is_plain = endpoint.plain_http
             || (may_be_plain && transport.wait(speaks_plain_http(&connections, &plain))?);
@@ -166,7 +170,7 @@ impl Client {
         // A registry's blob storage often shares its private CA.
         let connections = match endpoint.ca_pem.as_str() {
             "" => self.registry.connections.clone(),
-            own => Connections::new(&format!("{own}\n{}", self.ca_pem))?,
+            own => Connections::new(&format!("{own}\n{}", self.ca_pem), None)?,
         };
         let site = Arc::new(self.transport.wait(Site::new(endpoint, key.1.clone(), connections))??);
         targets.insert(key, site.clone());

@@ -29,6 +29,7 @@ use super::{Imported, Progress, Reuse, Store};
 use client::{Client, Reply};
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::ids::Digest;
+use nodectl_model::routes::policy::Requester;
 use repository::Repository;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -46,6 +47,8 @@ pub struct Endpoint {
     pub credentials: Option<Credentials>,
     /// The `HOST[/PREFIX]` for which the credentials are stored; the host if `None`.
     pub login_scope: Option<String>,
+    /// Without one, `host` cannot be an app of the cluster.
+    pub requester: Option<Requester>,
 }
 
 #[derive(Clone, Debug)]

@@ -4,6 +4,7 @@
 use super::transport::cause;
 use super::{Credentials, Endpoint, Error, Login, auth, is_loopback, reason};
 use http::HeaderValue;
+use nodectl_base::outbound::apps::Call;
 use nodectl_base::outbound::{self, tls};
 use reqwest::Url;
 use std::sync::{Mutex, MutexGuard};
@@ -33,10 +34,12 @@ pub(super) struct Connections {
     proxied: reqwest::Client,
     /// For loopback addresses, which mean another machine to a proxy.
     direct: reqwest::Client,
+    /// For a registry that is an app of the cluster, with its URL. A redirect leads to no other app.
+    app: Option<(Url, reqwest::Client)>,
 }
 
 impl Connections {
-    pub fn new(ca_pem: &str) -> Result<Self, Error> {
+    pub fn new(ca_pem: &str, app: Option<(Url, Call)>) -> Result<Self, Error> {
         let tls = tls::client_config(ca_pem);
         let build = |builder: reqwest::ClientBuilder| {
             builder
@@ -54,11 +57,19 @@ impl Connections {
         Ok(Self {
             proxied: build(outbound::http_client())?,
             direct: build(outbound::http_client().no_proxy())?,
+            app: match app {
+                Some((url, call)) => Some((url, build(call.http_client())?)),
+                None => None,
+            },
         })
     }
 
     pub fn to(&self, url: &Url) -> &reqwest::Client {
-        if is_loopback(url.authority()) { &self.direct } else { &self.proxied }
+        match &self.app {
+            Some((registry, client)) if registry.origin() == url.origin() => client,
+            _ if is_loopback(url.authority()) => &self.direct,
+            _ => &self.proxied,
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::records::BACKUP_STORE;
 use nodectl_model::command::Action;
+use nodectl_model::routes::internal::app_of_full_name;
 use nodectl_proto::v1;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
@@ -387,6 +388,11 @@ pub(super) fn changed_store(
     let located = match url.as_str() {
         BUILT_IN if [endpoint, region, ca_pem].concat().is_empty() => Ok(Store::built_in(String::new())),
         BUILT_IN => Err("--endpoint, --region and --ca apply only to an s3:// store".to_owned()),
+        _ if endpoint.split(['/', ':']).any(|word| app_of_full_name(word).is_some()) => {
+            Err("the store cannot have an app's internal name, because a lost cluster is restored from it: use a \
+                 store outside the cluster"
+                .to_owned())
+        }
         _ => Store::locate(&url, endpoint, region, ca_pem),
     };
     let schedule = request.schedule.as_deref().map(parse_schedule).transpose();

@@ -96,7 +96,8 @@ impl PushGate {
 
         let exempt = auth::is_administrator().then(|| (remote.host.clone(), remote.port));
         let destinations =
-            Destinations::new(&self.api.store.view().state, &app.tenant, Vec::from_iter(exempt));
+            Destinations::new(&self.api.store.view().state, &app.tenant, Vec::from_iter(exempt))
+                .with_repository(&remote.host, app);
         Ok((Source::new(remote, destinations), DeployOptions { subdirectory, child, is_preview: false }))
     }
 }

@@ -11,6 +11,8 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::{Owner, Unreadable};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
+use nodectl_model::routes::internal::app_of_full_name;
+use nodectl_model::routes::policy::Requester;
 use nodectl_proto::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -110,6 +112,9 @@ pub(super) fn anonymous_endpoint(state: &ClusterState, host: &str) -> Result<End
         return Err(Fault::Conflict(format!("{DOCKER_HUB} is disabled on this node by {NO_DOCKER_HUB}")));
     }
     let Settings { ca_pem, plain_http, .. } = Settings::of(state, host)?;
+    // No public CA signs an internal name, and the way to an app is encrypted between nodes.
+    let is_app = host.split(':').next().and_then(app_of_full_name).is_some();
+    let plain_http = plain_http || (is_app && ca_pem.is_empty());
     Ok(Endpoint { host: host.to_owned(), ca_pem, plain_http, ..Endpoint::default() })
 }
 
@@ -121,7 +126,8 @@ impl Api {
         host: &str,
         repository: &str,
     ) -> Result<Endpoint, Fault> {
-        self.with_login(state, tenant, anonymous_endpoint(state, host)?, repository)
+        let requester = Some(Requester::of_tenant(tenant.clone()));
+        self.with_login(state, tenant, Endpoint { requester, ..anonymous_endpoint(state, host)? }, repository)
     }
 
     /// The endpoints of the registries that a pull may be redirected to.
@@ -151,7 +157,14 @@ impl Api {
             let repository = format!("{path_prefix}{}", name.remote_path());
             match self.registry_endpoint(state, tenant, &host, &repository) {
                 Ok(own) => {
-                    endpoints.push(Endpoint { path_prefix, plain_http: own.plain_http || plain_http, ..own })
+                    let plain_http = own.plain_http || plain_http;
+                    // An administrator has chosen the mirror for all tenants.
+                    endpoints.push(Endpoint {
+                        path_prefix,
+                        plain_http,
+                        requester: Some(Requester::Cluster),
+                        ..own
+                    });
                 }
                 Err(error) => notes.push(format!("mirror {host} failed: {error}")),
             }
