@@ -9,6 +9,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_base::fair_queue::{FairQueue, Limits, Owner};
+use nodectl_logs::sink::Sink;
 use nodectl_logs::{Archive, Line, Query, Summary};
 use nodectl_proto::v1;
 use std::sync::{Arc, LazyLock};
@@ -211,8 +212,14 @@ fn to_wire(app: &str, lines: Vec<Line>) -> Vec<v1::FoundLogLine> {
 
 /// Without node names.
 pub(crate) fn sink_statuses(archive: &Archive) -> Vec<v1::LogSinkStatus> {
-    let statuses = archive.sink_statuses().into_iter().map(|(sink, status)| v1::LogSinkStatus {
-        sink,
+    let all = archive.sink_statuses();
+    let span_error = |sink: &str| {
+        let failing = all.get(&Sink::name_for_spans(sink)).filter(|status| status.is_working == Some(false));
+        failing.map(|status| status.error.clone()).unwrap_or_default()
+    };
+
+    let statuses = all.iter().map(|(sink, status)| v1::LogSinkStatus {
+        sink: sink.clone(),
         node: String::new(),
         state: match status.is_working {
             None => "starting",
@@ -223,7 +230,8 @@ pub(crate) fn sink_statuses(archive: &Archive) -> Vec<v1::LogSinkStatus> {
         sent: status.sent,
         waiting: status.waiting,
         dropped: status.dropped,
-        error: status.error,
+        error: status.error.clone(),
+        span_error: span_error(sink),
     });
     statuses.collect()
 }

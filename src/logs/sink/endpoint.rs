@@ -148,6 +148,13 @@ impl Endpoint {
         format!("{}{}", self.origin(), self.path)
     }
 
+    /// The same OTLP receiver's endpoint for traces.
+    pub fn for_spans(&self) -> Self {
+        let (path, query) = self.path.split_at(self.path.find('?').unwrap_or(self.path.len()));
+        let base = path.strip_suffix("/logs").unwrap_or(path);
+        Self { path: format!("{base}/traces{query}"), ..self.clone() }
+    }
+
     pub fn is_local(&self) -> bool {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }

@@ -55,7 +55,8 @@ impl Exporter {
             first_refusal: None,
             records: Vec::new(),
             is_probe: false,
-            has_started: false,
+            // Most clusters have no spans, and their receivers need not take any.
+            has_started: matches!(encoding, Encoding::SpansProtobuf | Encoding::SpansJson),
             batch_bytes,
             batch_bytes_max: batch_bytes,
             configured_bytes: batch_bytes,

@@ -1,7 +1,8 @@
-//! The JSON bodies of OTLP over HTTP (`ExportLogsServiceRequest`) and of Loki's push API.
+//! The JSON bodies of OTLP over HTTP (`ExportLogsServiceRequest`, `ExportTraceServiceRequest`) and of Loki's push API.
 
-use super::{Record, pieces, split_name};
+use super::{Record, pieces, spans, split_name};
 use crate::block::{Channel, Line};
+use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -27,6 +28,35 @@ pub fn otlp(node: &str, records: &[Record]) -> Vec<u8> {
     });
 
     format!(r#"{{"resourceLogs":[{}]}}"#, resources.collect::<Vec<_>>().join(",")).into_bytes()
+}
+
+pub fn spans(node: &str, records: &[Record]) -> Vec<u8> {
+    let attributes = |all: Vec<(&str, spans::Attribute)>| {
+        Value::from_iter(all.into_iter().map(|(key, value)| match value {
+            spans::Attribute::Text(text) => json!({"key": key, "value": {"stringValue": text}}),
+            spans::Attribute::Integer(number) => {
+                json!({"key": key, "value": {"intValue": number.to_string()}})
+            }
+        }))
+    };
+
+    let encoded = records.iter().filter_map(spans::of_record).map(|span| {
+        json!({
+            "traceId": HEXLOWER.encode(&span.trace_id),
+            "spanId": HEXLOWER.encode(&span.id),
+            "parentSpanId": HEXLOWER.encode(&span.parent_id),
+            "name": span.name,
+            "kind": spans::KIND,
+            "startTimeUnixNano": span.start_nanos.to_string(),
+            "endTimeUnixNano": span.end_nanos.to_string(),
+            "attributes": attributes(span.attributes),
+            "status": span.error.map_or_else(|| json!({}), |cause| json!({"code": spans::ERROR, "message": cause})),
+        })
+    });
+
+    let scope = json!({"scope": {"name": "nodectl"}, "spans": Value::from_iter(encoded)});
+    let resource = json!({"attributes": attributes(spans::resource(node))});
+    json!({"resourceSpans": [{"resource": resource, "scopeSpans": [scope]}]}).to_string().into_bytes()
 }
 
 type Attribute = (&'static str, String);

@@ -7,6 +7,7 @@ mod json;
 mod outbox;
 mod protobuf;
 mod response;
+mod spans;
 mod syslog;
 
 pub use endpoint::{Destination, Endpoint};
@@ -45,6 +46,8 @@ pub enum Encoding {
     OtlpProtobuf,
     OtlpJson,
     LokiJson,
+    SpansProtobuf,
+    SpansJson,
 }
 
 impl Encoding {
@@ -55,11 +58,16 @@ impl Encoding {
             Encoding::OtlpProtobuf => protobuf::encode(node, records),
             Encoding::OtlpJson => json::otlp(node, records),
             Encoding::LokiJson => json::loki(node, records),
+            Encoding::SpansProtobuf => protobuf::encode_spans(node, records),
+            Encoding::SpansJson => json::spans(node, records),
         }
     }
 
     fn content_type(self) -> &'static str {
-        if self == Encoding::OtlpProtobuf { "application/x-protobuf" } else { "application/json" }
+        match self {
+            Encoding::OtlpProtobuf | Encoding::SpansProtobuf => "application/x-protobuf",
+            _ => "application/json",
+        }
     }
 
     /// The protocol's other encoding.
@@ -67,6 +75,8 @@ impl Encoding {
         match self {
             Encoding::OtlpProtobuf => Some(Encoding::OtlpJson),
             Encoding::OtlpJson => Some(Encoding::OtlpProtobuf),
+            Encoding::SpansProtobuf => Some(Encoding::SpansJson),
+            Encoding::SpansJson => Some(Encoding::SpansProtobuf),
             Encoding::Syslog | Encoding::LokiJson => None,
         }
     }
@@ -92,12 +102,33 @@ pub struct Sink {
     /// The app that receives the lines, as `APP` or `APP.TENANT`. It is derived from the URL, and not stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub collector: Option<String>,
+    /// See [`Sink::for_spans`].
+    #[serde(skip)]
+    pub is_for_spans: bool,
 }
 
 impl Sink {
+    /// The sink that exports the proxy's spans to the same OTLP receiver. It has its own outbox, because many receivers
+    /// take only logs or only traces, and neither may hold up the other.
+    pub fn for_spans(&self) -> Option<Sink> {
+        let exports_spans = self.protocol == Protocol::Otlp && self.ships_access_log;
+        exports_spans.then(|| Sink {
+            name: Sink::name_for_spans(&self.name),
+            is_for_spans: true,
+            ..self.clone()
+        })
+    }
+
+    /// No sink of a user has this name.
+    pub fn name_for_spans(name: &str) -> String {
+        format!("{name}.spans")
+    }
+
     /// The encoding to try first.
     pub fn encoding(&self) -> Encoding {
         match self.protocol {
+            Protocol::Otlp if self.is_for_spans && self.prefers_protobuf => Encoding::SpansProtobuf,
+            Protocol::Otlp if self.is_for_spans => Encoding::SpansJson,
             Protocol::Syslog => Encoding::Syslog,
             Protocol::Otlp if self.prefers_protobuf => Encoding::OtlpProtobuf,
             Protocol::Otlp => Encoding::OtlpJson,

@@ -3,7 +3,7 @@
 //! The archive itself is the buffer: an outbox is only a position in each stream. A sink that is down
 //! therefore takes no memory and never delays an app, and retention bounds its backlog.
 
-use super::{Record, Sink};
+use super::{Record, Sink, spans};
 use crate::archive::{Archive, Kind, Shared};
 use crate::segment::{list_directory, replace};
 use crate::stream::Stream;
@@ -108,15 +108,16 @@ impl Outbox {
                     continue;
                 };
 
-                let lengths: Vec<usize> = crate::block::split_lines(&batch.text).map(<[u8]>::len).collect();
+                let texts: Vec<&[u8]> = crate::block::split_lines(&batch.text).collect();
                 let lines = batch.lines(first, |index| {
                     if first + (index as u64) < position || bytes >= bytes_max {
                         return false;
                     }
                     position = first + index as u64 + 1;
-                    let is_new = batch.meta.times[index] >= self.since_nanos();
-                    bytes += if is_new { encoded_bytes(lengths[index]) } else { 0 };
-                    is_new
+                    let is_sent = batch.meta.times[index] >= self.since_nanos()
+                        && (!self.sink.is_for_spans || spans::has_span(texts[index]));
+                    bytes += if is_sent { encoded_bytes(texts[index].len()) } else { 0 };
+                    is_sent
                 });
                 records.extend(lines.into_iter().map(|line| Record { app: app.clone(), line }));
                 if bytes >= bytes_max {
@@ -132,7 +133,12 @@ impl Outbox {
 
         self.taken_lines += records.len() as u64;
         if self.taken_lines == 0 {
+            let has_moved = !self.taken.is_empty();
             self.advance();
+            // Otherwise a node without spans would search all its access logs again at each start.
+            if has_moved && self.sink.is_for_spans {
+                self.save();
+            }
         }
         self.publish();
         Ok(records)
@@ -160,11 +166,7 @@ impl Outbox {
         self.progress.sent += std::mem::take(&mut self.taken_lines);
         self.advance();
         self.outcome = Some(Ok(()));
-
-        // On a full disk the progress is kept in memory.
-        if let Ok(json) = serde_json::to_vec(&self.progress) {
-            let _ = replace(&self.path(), &json, false);
-        }
+        self.save();
         self.publish();
     }
 
@@ -191,6 +193,13 @@ impl Outbox {
         self.put_back();
         self.outcome = Some(Err(reason));
         self.publish();
+    }
+
+    /// On a full disk the progress is kept in memory.
+    fn save(&self) {
+        if let Ok(json) = serde_json::to_vec(&self.progress) {
+            let _ = replace(&self.path(), &json, false);
+        }
     }
 
     /// Moves the positions past the lines that were taken.
@@ -250,7 +259,7 @@ impl Outbox {
     fn streams(&self) -> Vec<(String, Arc<str>, Shared)> {
         let shipped = self.archive.streams().into_iter().filter(|(key, _)| {
             let is_shipped = match key.kind {
-                Kind::Output => !self.sink.would_loop(&key.app),
+                Kind::Output => !self.sink.is_for_spans && !self.sink.would_loop(&key.app),
                 Kind::Access => self.sink.ships_access_log,
                 _ => false,
             };

@@ -80,7 +80,7 @@ fn is_web_page(content_type: &str, text: &str) -> bool {
 
 fn partial_success(json: &Value) -> Option<(u64, String)> {
     let partial = &json["partialSuccess"];
-    let count = &partial["rejectedLogRecords"];
+    let count = partial.get("rejectedLogRecords").or(partial.get("rejectedSpans"))?;
     let lines = count.as_u64().or_else(|| count.as_str()?.parse().ok())?;
     Some((lines, partial["errorMessage"].as_str().unwrap_or_default().to_owned()))
 }

@@ -52,7 +52,10 @@ pub(super) async fn run(archive: Arc<Archive>, mut configs: Configs, node: Strin
     let mut running: Vec<((Sink, Endpoint), AbortHandle)> = Vec::new();
     while configs.changed().await.is_ok() {
         let sinks = configs.borrow_and_update().as_ref().map(|config| config.sinks.clone());
-        let Some(sinks) = sinks else { continue };
+        let Some(mut sinks) = sinks else { continue };
+        let for_spans = |(sink, endpoint): &(Sink, Endpoint)| Some((sink.for_spans()?, endpoint.for_spans()));
+        let span_sinks: Vec<_> = sinks.iter().filter_map(for_spans).collect();
+        sinks.extend(span_sinks);
 
         for (_, task) in
             running.extract_if(.., |(settings, task)| task.is_finished() || !sinks.contains(settings))

@@ -18,7 +18,7 @@ use crate::outside::{redirect, share};
 use crate::routing::access_log::PeerKind;
 use crate::routing::forward_auth::{self, Verdict, Visit};
 use crate::routing::forwarded::Origin;
-use crate::routing::{Route, compress, own_cookies, sign_in};
+use crate::routing::{Route, compress, own_cookies, sign_in, trace};
 use crate::stats::{InFlightGuard, count};
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
@@ -170,7 +170,7 @@ async fn serve_request(
                 Ok(()) => {
                     let on_upgrade = parts.extensions.remove();
                     let may_overlap = unread.is_some() && is_kept_alive(&parts);
-                    let upstream_request = call.prepare(parts, body, host, id.clone());
+                    let upstream_request = call.prepare(parts, body, host, id.clone(), &mut active);
                     let response = call.forward(&upstream_request, on_upgrade, active).await;
                     if let Some(upload) = &upstream_request.upload {
                         // An app that accepts a request early usually streams in both directions.
@@ -304,7 +304,14 @@ impl Call<'_> {
     }
 
     /// Turns the client's request into the one for the app.
-    fn prepare(&self, mut parts: Parts, body: Incoming, host: Host, id: HeaderValue) -> UpstreamRequest {
+    fn prepare(
+        &self,
+        mut parts: Parts,
+        body: Incoming,
+        host: Host,
+        id: HeaderValue,
+        active: &mut Active,
+    ) -> UpstreamRequest {
         let options = self.route.options();
         let service = self.service;
         let settings = upstream::Settings::new(options, &parts);
@@ -336,7 +343,13 @@ impl Call<'_> {
         }
 
         let pinned = options.sticky.then(|| sticky::instance(&parts.headers, &service.key)).flatten();
-        self.route.edit_request(&mut parts, || self.worker.random());
+        if options.trace
+            && let Some(span) = trace::begin_span(&mut parts.headers, || self.worker.random())
+            && let Some(log) = &mut active.log
+        {
+            log.note_span(&span);
+        }
+        self.route.edit_request(&mut parts);
         if self.route.receives_cookies {
             sign_in::edit_request(&mut parts);
         }

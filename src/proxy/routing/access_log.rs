@@ -175,12 +175,22 @@ struct Record {
     origin: Origin,
     version: Version,
     only_failures: bool,
-    /// The values of [`TEXT_FIELDS`], each ending in a newline, which none of them can contain.
+    /// The values of [`TEXT_FIELDS`], separated by newlines, which none of them can contain. Those of a span may be absent.
     text: Vec<u8>,
     outcome: Outcome,
 }
 
-const TEXT_FIELDS: [&str; 7] = ["method", "host", "path", "request_id", "user_agent", "referer", "trace_id"];
+const TEXT_FIELDS: [&str; 9] = [
+    "method",
+    "host",
+    "path",
+    "request_id",
+    "user_agent",
+    "referer",
+    "trace_id",
+    "span_id",
+    "parent_span_id",
+];
 
 /// The part of a record that becomes known while the request is served.
 #[derive(Debug, Default)]
@@ -314,9 +324,18 @@ impl Pending {
         &mut self.record().outcome
     }
 
-    /// Adds the trace id of the request as it is forwarded.
+    /// Adds the ids from which an OTLP sink derives the proxy's span.
+    pub fn note_span(&mut self, span: &trace::Span) {
+        let mut ids = vec![span.trace_id.as_str(), span.id.as_str()];
+        ids.extend(span.parent_id.as_deref());
+        self.record().text.extend_from_slice(ids.join("\n").as_bytes());
+    }
+
+    /// Adds the trace id of the request as it is forwarded, unless it has a span.
     pub fn note_trace(&mut self, headers: &http::HeaderMap) {
-        if let Some(id) = trace::trace_id(headers) {
+        if let Some(id) = trace::trace_id(headers)
+            && self.record().text.ends_with(b"\n")
+        {
             self.record().text.extend_from_slice(id.as_bytes());
         }
     }

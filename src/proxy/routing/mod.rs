@@ -14,7 +14,7 @@ pub mod own_cookies;
 mod policy;
 mod rate_limit;
 pub mod sign_in;
-mod trace;
+pub mod trace;
 pub mod unrouted;
 
 pub use index::Index;

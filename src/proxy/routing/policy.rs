@@ -1,7 +1,7 @@
 //! Applies a route's options to a request and its response. An option that is not set costs one comparison.
 
 use super::forwarded::Origin;
-use super::{Route, basic_auth, rate_limit, trace};
+use super::{Route, basic_auth, rate_limit};
 use crate::http::pages::Problem;
 use http::header::{ACCEPT, AUTHORIZATION, SET_COOKIE, STRICT_TRANSPORT_SECURITY};
 use http::request::Parts;
@@ -122,7 +122,7 @@ impl Route {
 
     /// Sets the headers that the route adds to a request. With [`Self::edits_named_headers`], it runs after the
     /// forwarded headers are in place.
-    pub fn edit_request(&self, parts: &mut Parts, random: impl Fn() -> u64) {
+    pub fn edit_request(&self, parts: &mut Parts) {
         let (options, prefix) = (self.options(), &self.matcher.rule.path);
         if options.strip_prefix
             && prefix != "/"
@@ -133,9 +133,6 @@ impl Route {
 
         if options.hides_password && parts.headers.get_all(AUTHORIZATION).iter().any(basic_auth::is_basic) {
             parts.headers.remove(AUTHORIZATION);
-        }
-        if options.trace {
-            trace::start_if_missing(&mut parts.headers, random);
         }
         if !options.request_headers.is_empty() {
             apply(&self.parsed().request_headers, &mut parts.headers);

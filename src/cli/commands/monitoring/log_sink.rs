@@ -217,7 +217,10 @@ fn status_cell(sink: &v1::LogSink) -> Cell {
     let nodes = if alike > 1 { format!("{alike} nodes") } else { worst.node.clone() };
 
     match (worst.state.as_str(), worst.error.as_str()) {
-        ("ok", "") => Cell::toned("ok", Tone::Good),
+        ("ok", "") => match sink.nodes.iter().find(|node| !node.span_error.is_empty()) {
+            Some(node) => Cell::toned(format!("ok; spans are not taken: {}", node.span_error), Tone::Warn),
+            None => Cell::toned("ok", Tone::Good),
+        },
         ("ok", error) => Cell::toned(format!("ok; last drop: {error}"), Tone::Warn),
         ("starting", _) => Cell::toned(format!("starting on {nodes}"), Tone::Dim),
         ("failing", error) => Cell::toned(format!("failing on {nodes}: {error}"), Tone::Bad),
@@ -230,7 +233,7 @@ fn to_json(sink: &v1::LogSink) -> Value {
     let nodes = sink.nodes.iter().map(|node| {
         json!({
             "node": node.node, "state": node.state, "sent": node.sent, "waiting": node.waiting,
-            "dropped": node.dropped, "error": some(&node.error),
+            "dropped": node.dropped, "error": some(&node.error), "span_error": some(&node.span_error),
         })
     });
 
