@@ -39,6 +39,7 @@ pub struct EdgeConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dashboard: Option<crate::sign_in::edge::DashboardEdge>,
     pub controls: crate::ingress::controls::Controls,
+    pub api: crate::ingress::api_callers::ApiEdge,
     /// Proves to the proxy that a connection comes from its node. Each node process chooses its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_key: Option<crate::sign_in::signed::Key>,

@@ -31,7 +31,8 @@ pub use server_keys::{KeySet, ServerKeys, SharedKeys};
 pub use storage_key::StorageKey;
 pub use tls::RENEWABLE;
 pub use tls::{
-    Expect, Peer, Pinned, Rotating, client_config, joining_config, peer_of, reason, server_config,
+    Expect, Peer, Pinned, Rotating, anonymous_client_config, client_config, joining_config, peer_of, reason,
+    server_config,
 };
 pub use token::{Kind, Token, TrustName, hash_of_secret};
 pub use web::WebIssuer;

@@ -109,6 +109,22 @@ pub fn client_config(credentials: &Credentials, expect: Expect) -> Result<Client
     Ok(config)
 }
 
+/// As [`client_config`], for a connection that is relayed for someone else: it shows no certificate, and leaves the
+/// version of HTTP open.
+///
+/// # Errors
+/// The credentials cannot be used.
+pub fn anonymous_client_config(credentials: &Credentials, expect: Expect) -> Result<ClientConfig, Error> {
+    let verifier = FromServers { verifier: Verifier::new(credentials, false)?, expect };
+    let mut config = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(config)
+}
+
 /// TLS configuration for a client that has only the CA pin from a token.
 ///
 /// # Errors

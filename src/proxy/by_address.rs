@@ -14,6 +14,7 @@ use nodectl_model::routes::policy::Caller;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::rc::Rc;
+use std::sync::Arc;
 use tokio::net::TcpStream;
 
 /// The container subnets of all nodes.
@@ -60,12 +61,8 @@ impl Subnets {
 
 /// The caller's side: serves one connection until it ends.
 pub async fn serve(worker: &Rc<Worker>, client: TcpStream, entered: &Entered, to: SocketAddrV4) {
-    // A container may start a moment before the proxy learns of it.
-    let mut callers = worker.callers.clone();
-    let identified = async { while entered.caller(&callers).is_none() && callers.changed().await.is_ok() {} };
-    _ = tokio::time::timeout(worker.limits().connect_timeout, identified).await;
-
-    let Some(caller) = entered.caller(&worker.callers).cloned() else { return };
+    let Some(caller) = entered.wait_for_caller(worker).await else { return };
+    let caller = Arc::unwrap_or_clone(caller);
     if worker.has_container(*to.ip()) {
         return serve_local(worker, client, Call { to, caller }).await;
     }

@@ -3,6 +3,7 @@
 //! The proxy identifies itself with its hop certificate, for which servers serve the dashboard and nothing else.
 //! Sessions are checked there. Each request gets a connection of its own: they are few, and many are streams.
 
+use crate::api;
 use crate::edge::Edge;
 use crate::hop::Tls;
 use crate::http::body::{Active, Reply};
@@ -27,15 +28,9 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
-use tokio_rustls::client::TlsStream;
 
 /// The dashboard's path, and that of its cookie on a host that it shares with apps.
 pub const PREFIX: &str = "/ui";
-/// The next address is tried this long after the one before it.
-const STAGGER: Duration = Duration::from_millis(150);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer than the dashboard waits for a deploy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(20);
 /// Anyone may send these requests, and each takes one of a server's descriptors.
@@ -47,8 +42,6 @@ const NO_SERVER: Problem = Problem::Notice {
     html: "No server of the cluster answers. Try again in a moment.",
 };
 
-/// Keeps a flood from displacing the handshakes of nodes on the API port.
-static HANDSHAKES: Semaphore = Semaphore::const_new(16);
 /// The requests in flight in this process, by client.
 static REQUESTS: Mutex<BTreeMap<IpAddr, usize>> = Mutex::new(BTreeMap::new());
 
@@ -162,7 +155,7 @@ async fn send(
     request: Request<Received>,
 ) -> io::Result<Response<Incoming>> {
     let tls = tls.ok_or_else(|| io::Error::other("the proxy has no identity yet"))?;
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect(&tls, servers)).await??;
+    let stream = api::connect(servers, |stream| tls.connect_to_server(stream)).await?;
 
     let handshake = hyper::client::conn::http1::handshake::<_, Received>(TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
@@ -172,28 +165,6 @@ async fn send(
     });
 
     tokio::time::timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await?.map_err(io::Error::other)
-}
-
-/// Connects to the first server that completes a handshake.
-async fn connect(tls: &Tls, servers: &[String]) -> io::Result<TlsStream<TcpStream>> {
-    if servers.is_empty() {
-        return Err(io::Error::other("no server has an address"));
-    }
-
-    let _permit = HANDSHAKES.acquire().await;
-    let attempts = servers.iter().zip(0_u32..).map(|(address, earlier)| {
-        Box::pin(async move {
-            if earlier > 0 {
-                tokio::time::sleep(STAGGER * earlier).await;
-            }
-            let stream = TcpStream::connect(address.as_str()).await?;
-            stream.set_nodelay(true)?;
-            tls.connect_to_server(stream).await
-        })
-    });
-
-    let (stream, _) = futures_util::future::select_ok(attempts).await?;
-    Ok(stream)
 }
 
 #[cfg(test)]

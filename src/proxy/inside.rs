@@ -1,16 +1,16 @@
 //! Accepts container connections to internal app addresses, redirected here by the firewall. The
 //! kernel supplies the original destination. Port 80 is proxied as HTTP and other ports as TCP
 //! (`stream.rs`), as is every port of an instance's own address (`direct.rs`) and of an app's address in its
-//! project (`project.rs`). `by_address.rs` takes those to a container's own address.
+//! project (`project.rs`). `by_address.rs` takes those to a container's own address, and `api.rs` those to the API.
 //! A connection that was not redirected is the node's own (`node_calls.rs`), or is closed.
 
 use super::client_address::Source;
 use super::http::connection;
 use super::http::headers::Peer;
 use super::worker::Worker;
-use super::{access, by_address, direct, node_calls, stream};
+use super::{access, api, by_address, direct, node_calls, stream};
 use nodectl_model::routes::instances;
-use nodectl_model::routes::internal::{HTTP_PORT, number_of};
+use nodectl_model::routes::internal::{API_ADDRESS, HTTP_PORT, number_of};
 use nodectl_model::routes::policy::{Caller, Callers};
 use socket2::SockRef;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -38,7 +38,7 @@ pub struct ContainerConnections {
 /// An admitted container connection.
 #[derive(Debug)]
 pub struct Entered {
-    /// The number of the destination app; 0 if only another node knows it.
+    /// The number of the destination app; 0 for the API, and if only another node knows it.
     pub number: u16,
     /// Its requests are logged only if they fail.
     pub is_quiet: bool,
@@ -81,6 +81,13 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
 
 fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
     let meant = original_destination(&stream);
+    if let Some(to) = meant.filter(|to| *to.ip() == API_ADDRESS) {
+        return match worker.inside.enter(most(worker), api::NUMBER, peer.ip()) {
+            Some(entered) => api::take(worker, stream, entered, to.port()),
+            None => stream::cut(&stream),
+        };
+    }
+
     let Some(((number, index), port)) = meant.and_then(|to| Some((app_at(*to.ip())?, to.port()))) else {
         if peer.ip().is_loopback() {
             return node_calls::take(worker, stream);
@@ -236,6 +243,15 @@ impl Entered {
     /// The result of an earlier call of [`Self::caller`].
     pub fn known_caller(&self) -> Option<Arc<Caller>> {
         self.caller.get().cloned()
+    }
+
+    /// As [`Self::caller`], for a container that may have started a moment before the proxy learns of it.
+    pub async fn wait_for_caller(&self, worker: &Worker) -> Option<Arc<Caller>> {
+        let mut callers = worker.callers.clone();
+        let identified =
+            async { while self.caller(&callers).is_none() && callers.changed().await.is_ok() {} };
+        _ = tokio::time::timeout(worker.limits().connect_timeout, identified).await;
+        self.known_caller()
     }
 
     /// Returns the container that connected. The first result is cached, since the address may be reassigned.

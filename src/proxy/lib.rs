@@ -18,6 +18,7 @@
 
 mod access;
 mod account;
+mod api;
 mod by_address;
 mod by_release;
 mod cache;

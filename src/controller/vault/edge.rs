@@ -5,6 +5,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::records::{ACME_CHALLENGE, CERTIFICATE};
 use nodectl_model::edge::{EdgeCertificate, EdgeConfig, probe_prefix, wildcard_for};
 use nodectl_model::ids::NodeId;
+use nodectl_model::ingress::api_callers::ApiEdge;
 use nodectl_model::ingress::certificate_set::{CertificateChanges, ServedCertificate, StoredChanges};
 use nodectl_model::ingress::certificates::{CHALLENGES, Certificate, acme_key};
 use nodectl_model::ingress::options::IngressOption;
@@ -49,6 +50,7 @@ impl Vault {
             has_ssh_keys: state.settings_under(SSH_KEYS).next().is_some(),
             https_port: None,
             node_key: None,
+            api: ApiEdge::of(state, node),
             controls: state.controls(),
             dashboard: DashboardEdge::of(state, node, Key(*self.at(state).derive_key(KEY_PURPOSE))),
         })

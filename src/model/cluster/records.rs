@@ -77,6 +77,7 @@ records_and_areas! {
         crate::app::secret::private_values::SET_RECORDS => Tenant;
         crate::apply::secrets::kept_project_secrets::MARKS => Tenant;
         crate::apply::secrets::kept_secrets::MARKS => Tenant;
+        crate::ingress::api_callers::RECORDS => App;
         backup::DIRECTORIES => Tenant;
         backup::opt_outs::RECORDS => Tenant;
         backup::project::CONTENT => Tenant;

@@ -1,6 +1,7 @@
 //! Rules for incoming traffic beyond routes: the cluster domain, certificates and public TCP ports.
 //! The records are cluster settings; `model::edge` is the form in which a proxy receives them.
 
+pub mod api_callers;
 pub mod certificate_set;
 pub mod certificates;
 pub mod controls;
@@ -67,6 +68,7 @@ pub fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> boo
         || is_draining(old, node) != is_draining(new, node)
         || differing(&old.settings, &new.settings).any(|(key, _)| key.starts_with(PREFIX))
         || crate::sign_in::edge::differs(old, new, node)
+        || api_callers::servers_differ(old, new, node)
         || differing(&old.apps, &new.apps).any(|(app, _)| {
             old.public_ports(app) != new.public_ports(app)
                 || old.serves_public_ports(app) != new.serves_public_ports(app)

@@ -27,6 +27,13 @@ pub const DOMAIN: &str = "internal";
 /// The label below [`DOMAIN`] for names that include a tenant.
 pub const TENANT_ZONE: &str = "tenant";
 
+/// The name at which containers reach the API. It would otherwise be the process `api` of an app `nodectl`.
+pub const API_HOST: &str = "api.nodectl.internal";
+/// In the range of the instances, whose every port leads to the proxy, and with the number that no app has.
+pub const API_ADDRESS: Ipv4Addr = Ipv4Addr::new(248, 0, 0, 1);
+/// The port of [`API_HOST`] at which the client itself speaks TLS with a server, as the CLI does.
+pub const API_TLS_PORT: u16 = 7400;
+
 /// The services at an app's internal address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Internal {

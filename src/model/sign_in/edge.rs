@@ -133,7 +133,8 @@ fn user(state: &ClusterState, id: u128) -> Option<EdgeUser> {
     Some(EdgeUser { profile, ended_sessions: login.ended_sessions.clone() })
 }
 
-fn servers(state: &ClusterState, node: NodeId) -> Vec<String> {
+/// The API addresses of the servers, those of `node` first.
+pub(crate) fn servers(state: &ClusterState, node: NodeId) -> Vec<String> {
     let mut servers: Vec<_> = state.servers().collect();
     servers.sort_by_key(|server| server.id != node);
     servers.into_iter().flat_map(|server| server.mesh_addresses()).collect()

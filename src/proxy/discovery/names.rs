@@ -7,7 +7,9 @@ use super::projects::Projects;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::instances::parse_address;
-use nodectl_model::routes::internal::{DOMAIN, Internal, TENANT_ZONE, qualified_host, range};
+use nodectl_model::routes::internal::{
+    API_ADDRESS, API_HOST, DOMAIN, Internal, TENANT_ZONE, qualified_host, range,
+};
 use nodectl_model::routes::matcher::host_matches;
 use nodectl_model::routes::policy::{Caller, CallerPolicy};
 use std::collections::BTreeMap;
@@ -90,6 +92,10 @@ impl Names {
     pub fn find(&self, caller: Option<&Caller>, labels: &[Vec<u8>]) -> Option<Found> {
         let caller = caller.or(self.unknown.as_ref());
         let labels: Vec<&[u8]> = labels.iter().map(Vec::as_slice).collect();
+        // Every container resolves it, so that the proxy can tell a denied one the remedy.
+        if labels.iter().copied().eq(API_HOST.split('.').map(str::as_bytes)) {
+            return Some(Found::Address(API_ADDRESS));
+        }
         if let Some(address) = caller.and_then(|caller| self.projects.find(caller, &labels)) {
             return Some(Found::Address(address));
         }

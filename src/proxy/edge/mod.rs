@@ -19,6 +19,7 @@ use http::StatusCode;
 use ipnet::IpNet;
 use nodectl_model::edge::{EdgeConfig, PROBE_RESPONSE, TcpTarget};
 use nodectl_model::ids::AppKey;
+use nodectl_model::ingress::api_callers::ApiEdge;
 use nodectl_model::ingress::certificate_set::CertificateChanges;
 use nodectl_model::sign_in::edge::DashboardEdge;
 use nodectl_model::sign_in::signed::Key;
@@ -47,6 +48,7 @@ pub struct Edge {
     /// A hash, whose comparison takes constant time.
     node_key: Option<blake3::Hash>,
     pub controls: controls::Controls,
+    pub api: ApiEdge,
 }
 
 impl Edge {
@@ -80,6 +82,7 @@ impl Edge {
             is_draining: config.is_draining,
             https_port: config.https_port,
             dashboard: config.dashboard,
+            api: config.api,
             node_key: config.node_key.map(|key| blake3::hash(&key.0)),
             controls: controls::Controls::new(config.controls),
         })

@@ -116,6 +116,18 @@ impl Tls {
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
     }
 
+    /// As [`Self::connect_to_server`], without showing the proxy's certificate.
+    ///
+    /// # Errors
+    /// The peer is not a server of this cluster, or the connection broke.
+    pub async fn connect_anonymously(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
+        let expect = Expect { roles: vec![Role::Server], id: None };
+        let config =
+            nodectl_pki::anonymous_client_config(&self.credentials, expect).map_err(io::Error::other)?;
+        let name = ServerName::try_from(nodectl_pki::SERVERS).map_err(io::Error::other)?;
+        TlsConnector::from(Arc::new(config)).connect(name, stream).await
+    }
+
     /// Performs the server handshake on an accepted connection.
     ///
     /// # Errors

@@ -4,10 +4,10 @@ use super::forward::{BROKEN_BODY, Client};
 use super::headers;
 use super::host::{self, Host};
 use super::pages::Problem;
-use crate::access;
 use crate::routing::forwarded::Origin;
 use crate::routing::{Route, localhost, sign_in};
 use crate::worker::Worker;
+use crate::{access, api};
 use http::Version;
 use http::header::EXPECT;
 use http::request::Parts;
@@ -83,6 +83,9 @@ pub(super) fn find_route(
         Some((entered, Some(app))) => {
             access::check(worker, app, entered).map_err(Problem::Denied)?;
             app.routes.find(&request, draw)?
+        }
+        Some((entered, None)) if entered.number == api::NUMBER => {
+            return Err(Problem::Denied(api::denial(worker, entered)));
         }
         Some((_, None)) => return Err(Problem::NoRule { host: host.name }),
     };

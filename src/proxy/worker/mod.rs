@@ -234,7 +234,12 @@ async fn obey(
             }
             ToWorker::AccessLog { query, reply } => drop(reply.send(worker.access_log(&query))),
             ToWorker::TakeBacklogs { reply } => drop(reply.send(backlog::take())),
-            ToWorker::Edge(edge) => drop(worker.edge.replace(edge)),
+            ToWorker::Edge(edge) => {
+                let old = worker.edge.replace(edge);
+                if old.api.callers != worker.edge().api.callers {
+                    worker.policy_changed.notify_waiters();
+                }
+            }
             ToWorker::Listeners { worker_index, listeners } => {
                 worker.added_listeners.replace(listeners.keys().copied().collect());
                 added.update(&worker, worker_index, listeners);

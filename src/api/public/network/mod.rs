@@ -1,4 +1,4 @@
-//! The `Network` service: a tenant's network policy and CIDR groups.
+//! The `Network` service: a tenant's network policy and CIDR groups, and the apps that may reach the API.
 
 use super::workloads::target;
 use crate::auth;
@@ -7,12 +7,13 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
-use nodectl_model::routes::internal::apps_named_in;
+use nodectl_model::routes::internal::{API_HOST, apps_named_in};
 use nodectl_model::routes::policy::Source;
 use nodectl_proto::v1;
 use std::net::SocketAddr;
 use tonic::{Request, Response, Status};
 
+type ApiCallersReply = Result<Response<v1::ApiCallers>, Status>;
 type PolicyReply = Result<Response<v1::NetworkPolicy>, Status>;
 
 #[nodectl_macros::async_impl]
@@ -79,6 +80,29 @@ impl v1::network_server::Network for Api {
         self.change_policy(&tenant, |state| Ok(state.plan_remove_group(&tenant, &request.name)?)).await
     }
 
+    async fn list_api_callers(&self, _request: Request<v1::ListApiCallersRequest>) -> ApiCallersReply {
+        Ok(Response::new(api_callers(&self.view(false).await?.state)))
+    }
+
+    async fn allow_api(&self, request: Request<v1::ApiCallerRequest>) -> ApiCallersReply {
+        let key = api_caller(request.get_ref())?;
+        if self.gatekeeper.is_none() {
+            let reason = "a standalone node (`nodectl dev`) has no tokens, so its apps cannot use the API: create a \
+                          cluster with `nodectl init`";
+            return Err(Fault::Conflict(reason.into()).into());
+        }
+
+        let state = self.view(false).await?.state;
+        target::app(&state, &key.tenant, &key.app)?;
+        self.change_api_callers(state.plan_allow_api(&key).map_err(Fault::from)?).await
+    }
+
+    async fn revoke_api(&self, request: Request<v1::ApiCallerRequest>) -> ApiCallersReply {
+        let key = api_caller(request.get_ref())?;
+        let state = self.view(false).await?.state;
+        self.change_api_callers(state.plan_revoke_api(&key).map_err(Fault::from)?).await
+    }
+
     async fn explain_connection(
         &self,
         request: Request<v1::ExplainConnectionRequest>,
@@ -91,13 +115,23 @@ impl v1::network_server::Network for Api {
         let app = target::app(&state, &caller.tenant, &caller.app)?;
         let with_port = request.to.parse::<SocketAddr>().ok();
         if let Some(ip) = with_port.map(|address| address.ip()).or_else(|| request.to.parse().ok()) {
-            let (allowed, line) = state.explain_address(app, ip, with_port.map(|address| address.port()));
+            let (allowed, lines) = state.explain_address(app, ip, with_port.map(|address| address.port()));
+            return Ok(Response::new(v1::ConnectionExplanation { allowed, lines }));
+        }
+        if let Some((_, rest)) = request.to.to_ascii_lowercase().split_once(API_HOST) {
+            let port = rest.strip_prefix(':').and_then(|rest| rest.split('/').next()?.parse().ok());
+            let (allowed, line) = state.explain_api_access(&caller, port);
             return Ok(Response::new(v1::ConnectionExplanation { allowed, lines: vec![line] }));
         }
 
         let callee = match (apps_named_in(&request.to, &caller.tenant).pop(), source(&request.to)) {
             (Some(key), _) => key,
             (None, Ok(Source { tenant, app: Some(app) })) => AppKey { tenant, app },
+            (None, Err(_)) if request.to.contains('.') => {
+                let reason =
+                    "give an app, an internal name or an IP address; an egress limit knows no host names";
+                return Err(Fault::Invalid(format!("cannot explain {:?}: {reason}", request.to)).into());
+            }
             (None, Err(fault)) if request.to.contains('/') => return Err(fault.into()),
             _ => AppKey { tenant: caller.tenant.clone(), app: target::app_name(&request.to)? },
         };
@@ -107,6 +141,11 @@ impl v1::network_server::Network for Api {
 }
 
 impl Api {
+    async fn change_api_callers(&self, change: SettingChange) -> ApiCallersReply {
+        self.store.propose(&self.by(), Action::ChangeSettings(vec![change])).await.map_err(Fault::from)?;
+        Ok(Response::new(api_callers(&self.store.view().state)))
+    }
+
     async fn change_policy(
         &self,
         tenant: &TenantName,
@@ -123,6 +162,15 @@ impl Api {
         self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
         Ok(Response::new(policy(&self.store.view().state, tenant)))
     }
+}
+
+fn api_caller(request: &v1::ApiCallerRequest) -> Result<AppKey, Fault> {
+    Ok(AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? })
+}
+
+fn api_callers(state: &ClusterState) -> v1::ApiCallers {
+    let to_wire = |key: AppKey| v1::ApiCaller { tenant: key.tenant.to_string(), app: key.app.to_string() };
+    v1::ApiCallers { callers: state.api_callers().into_iter().map(to_wire).collect() }
 }
 
 fn allowance(request: &v1::AllowanceRequest) -> Result<(AppKey, Source), Fault> {

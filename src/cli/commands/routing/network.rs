@@ -1,9 +1,10 @@
-//! `nodectl network`: allowances between tenants, tenant-wide options and CIDR groups.
+//! `nodectl network`: allowances between tenants, tenant-wide options, CIDR groups and access to the API.
 
 use crate::client::{Client, request};
 use crate::failure::from_status;
 use crate::output::{Out, OutputArguments, OutputOnly, Table, plain};
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use nodectl_model::routes::internal::API_HOST;
 use nodectl_proto::v1;
 use nodectl_proto::v1::network_client::NetworkClient;
 use serde_json::{Value, json};
@@ -16,6 +17,34 @@ pub enum NetworkVerb {
     /// Request another tenant's app, or answer such requests
     #[command(subcommand)]
     Dependency(crate::commands::teams::dependency::DependencyVerb),
+    /// Choose the apps that may reach the API and its metrics
+    #[command(subcommand)]
+    Api(ApiVerb),
+}
+
+#[derive(Subcommand, Debug)]
+pub enum ApiVerb {
+    /// List the apps of all tenants that may reach the API
+    #[command(after_help = "Example:\n  nodectl network api ls")]
+    Ls(OutputOnly),
+    /// Let an app connect to api.nodectl.internal; its calls still need a token
+    #[command(after_help = "Example:\n  nodectl network api allow prometheus")]
+    Allow(ApiCallerArguments),
+    /// Block an app from the API again, and close its connections
+    #[command(after_help = "Example:\n  nodectl network api revoke prometheus")]
+    Revoke(ApiCallerArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct ApiCallerArguments {
+    /// The app that calls the API
+    #[arg(required_unless_present = "app_flag")]
+    app: Option<String>,
+    /// App name (alternative to the positional argument)
+    #[arg(short = 'a', long = "app", value_name = "APP", conflicts_with = "app")]
+    app_flag: Option<String>,
+    #[command(flatten)]
+    output: OutputArguments,
 }
 
 // The commands for the tenant's policy. clap would take a doc comment for the help of `network`.
@@ -114,10 +143,55 @@ pub struct RemoveGroupArguments {
 pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
         NetworkVerb::Policy(verb) => run_policy(verb, client).await,
+        NetworkVerb::Api(verb) => run_api(verb, client).await,
         NetworkVerb::Dependency(verb) => {
             Box::pin(crate::commands::teams::dependency::run(verb, client)).await
         }
     }
+}
+
+async fn run_api(verb: ApiVerb, client: Client) -> anyhow::Result<ExitCode> {
+    let mut network = NetworkClient::new(client.channel().await?);
+    let tenant = String::new();
+
+    let (output, reply, summary) = match verb {
+        ApiVerb::Ls(args) => {
+            (args.output, network.list_api_callers(request(v1::ListApiCallersRequest {})).await, None)
+        }
+        ApiVerb::Allow(ApiCallerArguments { app, app_flag, output }) => {
+            let app = app.or(app_flag).unwrap_or_default();
+            let summary = format!("{app} may connect to http://{API_HOST}; its calls need a token");
+            (output, network.allow_api(request(v1::ApiCallerRequest { tenant, app })).await, Some(summary))
+        }
+        ApiVerb::Revoke(ApiCallerArguments { app, app_flag, output }) => {
+            let app = app.or(app_flag).unwrap_or_default();
+            let summary = format!("{app} can no longer connect to the API");
+            (output, network.revoke_api(request(v1::ApiCallerRequest { tenant, app })).await, Some(summary))
+        }
+    };
+
+    let callers = reply.map_err(from_status)?.into_inner().callers;
+    let out = Out::new(output);
+    match summary {
+        _ if out.is_json() => {
+            let view = |caller: &v1::ApiCaller| json!({ "tenant": caller.tenant, "app": caller.app });
+            out.json(&json!({ "callers": callers.iter().map(view).collect::<Vec<_>>() }))?;
+        }
+        Some(summary) => out.line(plain(&summary))?,
+        None if callers.is_empty() => {
+            out.note("no app may reach the API");
+            out.next("nodectl network api allow APP");
+        }
+        None => {
+            let mut table = Table::new(&["TENANT", "APP"]);
+            for caller in callers {
+                table.row(vec![caller.tenant.into(), caller.app.into()]);
+            }
+            out.table(&table)?;
+        }
+    }
+
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn run_policy(verb: PolicyVerb, client: Client) -> anyhow::Result<ExitCode> {

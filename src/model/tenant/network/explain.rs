@@ -6,11 +6,14 @@ use crate::app::App;
 use crate::app::network::NetworkSpec;
 use crate::cluster::gate::REHEARSAL_GROUP;
 use crate::ids::AppKey;
+use crate::instance::{Instance, Phase};
 use crate::outside::guard::{self, Forbidden};
 use crate::project::main_process;
-use crate::routes::internal::{DOMAIN, qualified_host};
-use crate::routes::policy::Refusal;
+use crate::routes::instances::parse_address;
+use crate::routes::internal::{API_ADDRESS, DOMAIN, number_of, qualified_host};
+use crate::routes::policy::{Caller, Refusal};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 impl ClusterState {
     /// Returns whether the newest release of `app` may connect to `callee`, and the reasons.
@@ -48,8 +51,47 @@ impl ClusterState {
         (verdict.is_ok(), lines)
     }
 
-    /// Returns whether the containers of `app` may connect to an address, and the reason. Without a `port`, any will do.
-    pub fn explain_address(&self, app: &App, ip: IpAddr, port: Option<u16>) -> (bool, String) {
+    /// Returns whether the containers of `app` may connect to an address, and the reasons. Without a `port`, any will do.
+    pub fn explain_address(&self, app: &App, ip: IpAddr, port: Option<u16>) -> (bool, Vec<String>) {
+        if let Some(callee) = self.app_at(ip).filter(|callee| self.is_visible(app, callee)) {
+            let (is_allowed, mut lines) = self.explain_connection(app, &callee);
+            lines.insert(1, format!("{ip} is an address of {}", relative_name(&callee, &app.key.tenant)));
+            return (is_allowed, lines);
+        }
+
+        let (is_allowed, line) = if ip == API_ADDRESS {
+            self.explain_api_access(&app.key, port)
+        } else {
+            self.explain_other_address(app, ip, port)
+        };
+        (is_allowed, vec![line])
+    }
+
+    /// The app or outside service that has the address: as its own, a slot's or a container's.
+    fn app_at(&self, ip: IpAddr) -> Option<AppKey> {
+        let IpAddr::V4(address) = ip else { return None };
+        let Some(number) = number_of(address).or_else(|| Some(parse_address(address)?.0)) else {
+            let has_address = |instance: &&Arc<Instance>| {
+                let observed = &instance.observed;
+                observed.phase != Phase::Stopped
+                    && observed.address.map(|own| own.ip()).or(observed.portless_ip) == Some(ip)
+            };
+            // In trial mode, instances have loopback addresses.
+            let instance = self.instances().find(has_address).filter(|_| !ip.is_loopback());
+            return instance.map(|instance| instance.app.clone());
+        };
+
+        let app = self.apps.values().find(|app| app.number == number).map(|app| app.key.clone());
+        let has_number = |key: &AppKey| self.declared_service(key).is_some_and(|it| it.number == number);
+        app.or_else(|| self.declared_service_keys().find(has_number))
+    }
+
+    fn is_visible(&self, app: &App, callee: &AppKey) -> bool {
+        let caller = Caller { app: Some(app.key.app.clone()), ..Caller::of_tenant(app.key.tenant.clone()) };
+        self.caller_policy(callee).is_visible_to(&caller, callee)
+    }
+
+    fn explain_other_address(&self, app: &App, ip: IpAddr, port: Option<u16>) -> (bool, String) {
         let is_in_egress = self.egress_ranges(app).is_none_or(|ranges| match ip {
             IpAddr::V4(ip) => ranges.iter().any(|range| range.contains(&ip)),
             IpAddr::V6(_) => false,
@@ -63,12 +105,13 @@ impl ClusterState {
             _ if ip.is_loopback() => (true, "it is the container itself, and not its node"),
             Err(Forbidden::Node) if !port.is_none_or(is_public_port) => (
                 false,
-                "it is a node, of which containers reach only the HTTP, HTTPS and public TCP ports, and never the API",
+                "it is a node, of which containers reach only the HTTP, HTTPS and public TCP ports; apps that an \
+                 administrator allows reach the API at api.nodectl.internal, and other servers on a node need an \
+                 outside service",
             ),
             Err(Forbidden::Metadata) => (false, "it is a link-local or cloud metadata address"),
             Err(Forbidden::Container | Forbidden::Reserved) => {
-                let reason = "it is reserved, or belongs to an app; give the name of that app instead";
-                return (false, format!("{ip} is no outside address: {reason}"));
+                (false, "it is reserved for the cluster, and belongs to no app that allows this one")
             }
             _ if !is_in_egress => {
                 (false, "its egress limit lacks that address; see `nodectl network group ls`")
