@@ -34,6 +34,15 @@ pub fn client_config(ca_pem: &str) -> ClientConfig {
     config_with(Verifier::new(ca_pem))
 }
 
+/// Trusts nobody, and reads no file: for a client that speaks only plain HTTP.
+pub fn unused_config() -> ClientConfig {
+    ClientConfig::builder_with_provider(Arc::new(provider()))
+        .with_safe_default_protocol_versions()
+        .expect("aws-lc supports the default TLS versions")
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth()
+}
+
 pub(super) fn config_with(verifier: Verifier) -> ClientConfig {
     ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_safe_default_protocol_versions()

@@ -30,6 +30,7 @@ pub struct ContainerOptions {
     pub disposable: Vec<String>,
     /// From a UDP port of the instance's node to the port in the container.
     pub public_udp: BTreeMap<u16, u16>,
+    pub metrics: Option<MetricsPage>,
     /// The part of the memory limit that placement counts; `None` is all of it.
     pub memory_reservation_bytes: Option<u64>,
     /// `None` unless the limit has its default value, and in releases from before feature level 5.
@@ -40,6 +41,19 @@ pub struct ContainerOptions {
     pub skips_volumes: bool,
     /// Only in the copy of a release that a node gets, never in a stored one.
     pub guest: Option<Guest>,
+}
+
+/// The place at which a process serves metrics for Prometheus.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MetricsPage {
+    /// `None` is the process's port.
+    pub port: Option<u16>,
+    /// May include a query.
+    pub path: String,
+}
+
+impl MetricsPage {
+    pub const DEFAULT_PATH: &str = "/metrics";
 }
 
 /// Marks a task whose named volumes are those of another process, and are mounted beside its instances.

@@ -28,7 +28,7 @@ pub mod uptest;
 pub mod variants;
 pub mod volume;
 
-pub use container::{ContainerOptions, Guest, ProbeTarget, Scheme};
+pub use container::{ContainerOptions, Guest, MetricsPage, ProbeTarget, Scheme};
 pub use scheduling::autoscale;
 pub use scheduling::placement;
 pub use scheduling::priority;

@@ -1,7 +1,8 @@
-//! Serves metrics over gRPC and at `GET /metrics`, which scrapers access with a metrics-only token.
+//! Serves metrics over gRPC and at `GET /metrics`, which scrapers access with a metrics-only token. `scrape.rs` has
+//! the list of targets, and the metrics of instances.
 
-use super::nodes;
-use crate::http::{mount, query};
+use super::{nodes, scrape};
+use crate::http::{header_text, mount, query};
 use crate::{Api, Fault};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, header};
@@ -10,6 +11,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 
 pub(crate) const PATH: &str = "/metrics";
+const TARGETS_PATH: &str = "/metrics/targets";
 /// https://prometheus.io/docs/specs/om/open_metrics_spec/
 const TYPE: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
@@ -42,15 +44,30 @@ impl Api {
             return plain(StatusCode::FORBIDDEN, format!("{fault}\n"));
         }
 
-        match self.metrics_of(&query(request, "node").unwrap_or_default()).await {
-            Ok(text) => {
-                let mut page = plain(StatusCode::OK, text);
-                page.headers_mut().insert(header::CONTENT_TYPE, TYPE);
-                page
-            }
+        match self.metrics_response(request).await {
+            Ok(response) => response,
             Err(Fault::NotFound(reason)) => plain(StatusCode::NOT_FOUND, reason + "\n"),
             Err(fault) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("{fault}\n")),
         }
+    }
+
+    async fn metrics_response(&self, request: &Parts) -> Result<Response<Body>, Fault> {
+        // The local state, so that monitoring outlasts the quorum.
+        let state = self.store.view().state;
+        if let Some(instance) = query(request, "instance") {
+            return scrape::fetch(&state, &instance, request).await;
+        }
+
+        let (content_type, text) = if request.uri.path() == TARGETS_PATH {
+            let authority = request.uri.authority().map(http::uri::Authority::as_str);
+            let address = authority.or(header_text(request, header::HOST)).unwrap_or_default();
+            (HeaderValue::from_static("application/json"), scrape::targets(&state, address).to_string())
+        } else {
+            (TYPE, self.metrics_of(&query(request, "node").unwrap_or_default()).await?)
+        };
+        let mut response = Response::new(Body::new(text));
+        response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+        Ok(response)
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod nodes;
 mod priorities;
 pub mod rebalance;
 mod records;
+mod scrape;
 pub(crate) mod simulate;
 mod staying;
 mod store_backup;

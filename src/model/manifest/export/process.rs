@@ -10,7 +10,7 @@ use crate::app::schedule::{Days, Times, Window, format_minute};
 use crate::app::secret::{SECRETS_DIR, SecretFile};
 use crate::app::uptest::UptestSpec;
 use crate::app::volume::{Mount, Source};
-use crate::app::{Check, Health, PreStop, ProcessSpec, UserNamespace};
+use crate::app::{Check, Health, MetricsPage, PreStop, ProcessSpec, UserNamespace};
 use crate::manifest::health::LIVENESS_INTERVAL;
 use crate::manifest::{project, signal};
 use crate::resources::Cpu;
@@ -26,6 +26,7 @@ pub(super) fn write(process: &ProcessSpec) -> Table {
         [only] if only == "/" => table.put("disposable", true),
         paths => table.put_filled("disposable", Value::texts(paths)),
     }
+    table.put_some("metrics", process.container.metrics.as_ref().map(metrics));
     table.put_unless("once", process.once, false);
     table.put_unless("restart", process.container.restart.to_string().as_str(), "always");
     table.put_some("memory_reservation", process.container.memory_reservation_bytes.map(Value::size));
@@ -39,6 +40,13 @@ pub(super) fn write(process: &ProcessSpec) -> Table {
     write_checks(process, &mut table);
     table.put_some("uptests", process.uptests.as_ref().map(uptests));
     write_placement(&process.placement, &mut table);
+    table
+}
+
+fn metrics(page: &MetricsPage) -> Table {
+    let mut table = Table::default();
+    table.put_some("port", page.port);
+    table.put("path", page.path.as_str());
     table
 }
 

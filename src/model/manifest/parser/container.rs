@@ -2,11 +2,11 @@
 
 use super::networking::udp;
 use super::project;
-use super::reader::{Field, Section};
+use super::reader::{Field, Keys, Section};
 use super::storage::files;
 use super::storage::volumes::size_of;
-use crate::app::ContainerOptions;
 use crate::app::restart::Restart;
+use crate::app::{ContainerOptions, MetricsPage};
 
 /// Derives the lists of known keys, the parser and a job's overrides.
 ///
@@ -61,10 +61,12 @@ container_keys! {
         "memory_reservation" => memory_reservation_bytes, super::process::memory;
         "public_udp" => public_udp, udp::read;
         "disposable" => disposable, disposable;
+        "metrics" => metrics, metrics;
     }
 }
 
 const DISPOSABLE_PATHS_MAX: usize = 32;
+const METRICS_KEYS: Keys = Keys { known: &["port", "path"], later: &[], elsewhere: &[] };
 
 /// The field `F` is a `T` or an `Option<T>`.
 fn read_key<'a, T, F: From<T> + Default>(
@@ -78,6 +80,31 @@ fn read_key<'a, T, F: From<T> + Default>(
 fn restart(field: &Field<'_>) -> Option<Restart> {
     let text = field.string("a restart policy", "\"on-failure\"")?;
     text.parse().map_err(|problem: String| field.fail(problem)).ok()
+}
+
+/// A path, or a table with a port and a path.
+fn metrics(field: &Field<'_>) -> Option<MetricsPage> {
+    if !field.is_table() {
+        return Some(MetricsPage { port: None, path: metrics_path(field)? });
+    }
+
+    let section = field.section(field.inside(), "{ port = 9100 }")?;
+    section.check_keys(&METRICS_KEYS);
+    let port = section.get("port").and_then(|port| port.integer(1..=65_535, 9100));
+    let path = section.get("path").and_then(|path| metrics_path(&path));
+    Some(MetricsPage {
+        port: port.and_then(|port| u16::try_from(port).ok()),
+        path: path.unwrap_or_else(|| MetricsPage::DEFAULT_PATH.to_owned()),
+    })
+}
+
+fn metrics_path(field: &Field<'_>) -> Option<String> {
+    let path = field.string("a path", "\"/metrics\"")?;
+    if !path.starts_with('/') || path.len() > 1024 || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
+        field.fail(format_args!("must be a path without spaces, such as \"/metrics\"; it is {path:?}"));
+        return None;
+    }
+    Some(path.to_owned())
 }
 
 /// `true`, `false`, or absolute paths.

@@ -148,6 +148,12 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         spec.port = field.integer(1..=65_535, 8080).and_then(|port| u16::try_from(port).ok());
     }
     spec.container = container::read(section);
+    if let Some((field, page)) = section.get("metrics").zip(spec.container.metrics.as_ref())
+        && page.port.or(spec.port).is_none()
+        && name.as_str() != "web"
+    {
+        field.fail("needs a port, because the process has none: write metrics = { port = 9100 }");
+    }
     if section.get("memory").is_some() && spec.has_default_memory() {
         spec.container.memory_origin = Some(crate::app::memory::Origin::Stated);
     }

@@ -160,7 +160,7 @@ const ALTERNATIVES: &[(&[&str], &str)] = &[
         &["pre_start", "prestart", "init_containers"],
         "use release_command in [deploy], or a script that runs the step and then the program",
     ),
-    (&["metrics"], "an app needs no key to serve metrics: scrape its instances at all.PROCESS.APP.internal"),
+    (&["metrics"], "write metrics = \"/metrics\" in a [process.NAME]"),
 ];
 /// The same for keys of [`Keys::later`], which other tables do have.
 const ALTERNATIVES_OF_LATER: &[(&[&str], &str)] = &[

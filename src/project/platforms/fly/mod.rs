@@ -301,7 +301,8 @@ fn deploy(app: &mut App, table: &Node<'_>) {
 }
 
 fn without_equivalent(top: &Node<'_>) {
-    top.get("metrics").change("nothing collects the app's own metrics; point your Prometheus at it");
+    top.get("metrics")
+        .change("nothing collects them by itself; set metrics in the process, and run Prometheus");
     top.get("swap_size_mb").change("containers have no swap; raise memory if the app needs it");
     top.get("console_command").change("run it with `nodectl run`");
     top.get("host_dedication_id").change("the app runs on your nodes");

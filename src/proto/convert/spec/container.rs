@@ -5,7 +5,7 @@ use crate::v1;
 use nodectl_model::app::files::{FileMount, FileSource};
 use nodectl_model::app::memory::Origin;
 use nodectl_model::app::restart::Restart;
-use nodectl_model::app::{ContainerOptions, Guest};
+use nodectl_model::app::{ContainerOptions, Guest, MetricsPage};
 use nodectl_model::ids::ProcessName;
 use std::net::IpAddr;
 
@@ -32,6 +32,8 @@ impl From<&ContainerOptions> for v1::ContainerOptions {
             is_memory_defaulted: options.memory_origin.map(|origin| origin == Origin::Default),
             is_grace_defaulted: options.grace_origin.map(|origin| origin == Origin::Default),
             skips_volumes: options.skips_volumes,
+            metrics_path: options.metrics.as_ref().map(|page| page.path.clone()),
+            metrics_port: options.metrics.as_ref().and_then(|page| page.port).map(u32::from),
             guest: options.guest.clone().map(|Guest { owner, withheld_paths, refusal }| v1::VolumeGuest {
                 owner: owner.to_string(),
                 withheld_paths,
@@ -61,6 +63,10 @@ impl From<v1::ContainerOptions> for ContainerOptions {
             memory_origin: wire.is_memory_defaulted.map(origin_from_wire),
             grace_origin: wire.is_grace_defaulted.map(origin_from_wire),
             skips_volumes: wire.skips_volumes,
+            metrics: wire.metrics_path.map(|path| MetricsPage {
+                port: wire.metrics_port.and_then(|port| u16::try_from(port).ok()),
+                path,
+            }),
             guest: wire.guest.and_then(guest_from_wire),
         }
     }

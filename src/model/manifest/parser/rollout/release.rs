@@ -129,6 +129,7 @@ pub(crate) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         image_health: false,
         restart: Default::default(),
         disposable: Vec::new(),
+        metrics: None,
         memory_reservation_bytes: None,
         public_udp: Default::default(),
         ..main.container.clone()
