@@ -12,4 +12,5 @@ mod hosts;
 mod images;
 mod neighbours;
 mod network;
+mod trusts;
 mod users;
