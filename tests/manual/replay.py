@@ -30,6 +30,7 @@ QUERY = re.compile(r"curl |nodectl (\w[\w-]* ){0,2}(ls|show|status|why|logs|hist
 # Values that differ between runs. Counts, release numbers and HTTP statuses must match.
 VARYING = re.compile(
     r"""nodectl1-\S+ | SHA256:\S+ | ^token\ \w+: | \b[0-9a-f]{6,}\b     # keys and ids
+    | \btrust-\S+ | ^trust\ \w+:                                      # a trust's name and id
     | (\b\d+\ )?\bnode-\d                                             # a node, or a trash id and its node
     | \.\d:(?=\ node-\d\ ->)                                          # the slot that a rebalance moves
     | \.\d(?=\ cannot\ run)                                           # the slot that has no node

@@ -134,16 +134,31 @@ commit() {
     git init -q -b main && git add -A && git -c user.name=Ann -c user.email=ann@example.com commit -m "$1"
 }
 
-# Prints the token that the page's latest command has created.
-last_token() { grep -om1 'nodectl1-[^ ]*' ~/shown; }
+# A second machine on the network stands in for GitHub's issuer, and for the service that gives a job its ID token.
+start_github_issuer() {
+    local host=token.actions.githubusercontent.com
+    GITHUB_ISSUER=https://$host
+    mkdir ~/issuer && certify $host ~/issuer/issuer.pem ~/issuer/issuer.key || return
+    echo "10.0.0.2 $host" | cat /etc/hosts - >~/hosts && mount --bind ~/hosts /etc/hosts || return
+    ip netns add github && ip link set lan netns github && ip -n github link set lan up &&
+        ip -n github address add 10.0.0.2/24 dev lan || return
 
-# run_job JOB TOKEN: runs the commands of a job in the page's workflow, as a runner without a login does.
+    env -C ~/issuer ip netns exec github python3 "$FIXTURES/../fixtures/ci_issuer.py" $GITHUB_ISSUER &>~/issuer.log &
+    await jwks_uri curl -s --cacert ~/ca.pem $GITHUB_ISSUER/.well-known/openid-configuration
+}
+
+# Prints the name of the trust that the page's latest command has added.
+last_trust() { grep -om1 'trust-[^ ]*' ~/shown; }
+
+# run_job JOB TRUST REF: runs the commands of a job in the page's workflow, as a runner without a login does.
 run_job() {
     local script
     script=$(example | awk -v job="$1:" '/^  [a-z]/ { is_in = $1 == job } is_in && sub(/^ *(- )?run: /, "")')
+    jq -n --arg ref "$3" \
+        '{sub: "repo:acme/shop", repository: "acme/shop", repository_id: "123456", run_id: "8812", $ref}' >~/issuer/claims.json
     [ -n "$script" ] &&
-        env HOME="$(mktemp -d ~/runner.XXXX)" NODECTL_TOKEN="$2" GITHUB_STEP_SUMMARY=~/summary \
-            bash -eo pipefail -c "$script"
+        env HOME="$(mktemp -d ~/runner.XXXX)" GITHUB_STEP_SUMMARY=~/summary ACTIONS_ID_TOKEN_REQUEST_TOKEN=runner \
+            ACTIONS_ID_TOKEN_REQUEST_URL="$GITHUB_ISSUER/token?api-version=2.0" bash -eo pipefail -c "${script//trust-…/$2}"
 }
 
 # tenant_with_app TENANT APP
