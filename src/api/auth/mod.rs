@@ -103,7 +103,12 @@ impl Call {
             (Requirement::Administrator, _) => format!("{method} is only for cluster administrators"),
             (_, None) => format!("{name} has no role in tenant {tenant}: see `nodectl tenant ls`"),
             (Requirement::Tenant(role) | Requirement::App(role), Some(highest)) if highest < role => {
-                format!("{method} needs the role {role} in tenant {tenant}; {name} has the role {highest}")
+                let describe = |grant: &&Grant| match &grant.app {
+                    Some(app) => format!("{} for app {app}", grant.role),
+                    None => grant.role.to_string(),
+                };
+                let held = own.iter().map(describe).collect::<Vec<_>>().join(", and ");
+                format!("{method} needs the role {role} in tenant {tenant}; {name} has the role {held}")
             }
             (Requirement::Tenant(role), _) if !self.rights.allows(tenant, None, role) => {
                 let enough = own.iter().filter(|grant| grant.role >= role);

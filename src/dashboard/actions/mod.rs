@@ -146,12 +146,15 @@ pub fn names() -> Vec<&'static str> {
     all().map(|action| action.name).collect()
 }
 
-/// Only the server knows whether a grant covers a database, so the buttons of one are offered to every deployer.
+/// The action's app is the one in its parameters.
 pub(super) fn is_offered(name: &str, parameters: &[(&str, &str)], context: &Context) -> bool {
-    let target = parameters.iter().find(|(key, _)| ["app", "target"].contains(key));
-    let app = target.and_then(|(_, target)| target.split('/').next());
-    let app = app.filter(|app| !app.is_empty() && !context.is_database(app));
-    find(name).is_ok_and(|action| context.identity().may(action.right, app))
+    let Ok(action) = find(name) else { return false };
+    let target = parameters.iter().find(|(key, _)| ["app", "target", "volume"].contains(key));
+    let app = target.and_then(|(_, target)| target.split('/').next()).filter(|app| !app.is_empty());
+    match (action.right, app) {
+        (Right::AppDeployer, Some(app)) => context.may_deploy(app),
+        (right, _) => context.identity().may(right, None),
+    }
 }
 
 fn find(name: &str) -> Result<&'static Action, Status> {

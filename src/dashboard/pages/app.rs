@@ -121,7 +121,9 @@ fn heading(context: &Context, status: &v1::AppStatus, target: &str) -> Html {
     let actions = html! {
         @if target == app && !status.is_database { (context.button("Redeploy", "redeploy", &of_app)) }
         @if !status.processes.is_empty() {
-            a class="button" href=(widgets::url(&format!("apps/{target}"), &[("tab", "shell")])) { "Shell" }
+            @if context.may_deploy(app) {
+                a class="button" href=(widgets::url(&format!("apps/{target}"), &[("tab", "shell")])) { "Shell" }
+            }
             @if !status.is_database { (context.button("Scale", "scale", &of_app)) }
             @if is_running { (context.button("Restart", "restart", &[("target", target)])) }
         }

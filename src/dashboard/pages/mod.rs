@@ -33,7 +33,7 @@ use super::builds::Builds;
 use super::client::{Client, decode, encode};
 use super::feed::{Feed, Snapshot};
 use super::http::Fields;
-use super::identity::Identity;
+use super::identity::{Identity, Right};
 use super::scope::Scope;
 use super::states::{self, Tone};
 use super::{Builder, Dashboard, widgets};
@@ -195,6 +195,15 @@ impl Context {
 
     pub fn is_checked(&self, name: &str) -> bool {
         !self.field(name).is_empty()
+    }
+
+    /// Whether to offer the changes of `app`, or those of the whole tenant if it is empty.
+    /// Only the server knows whether a grant covers a database, so every deployer is offered those of one.
+    pub fn may_deploy(&self, app: &str) -> bool {
+        if app.is_empty() {
+            return self.identity().deploys_in_whole_tenant();
+        }
+        self.identity().may(Right::AppDeployer, (!self.is_database(app)).then_some(app))
     }
 
     /// Opens the dialog of an action. Empty for a viewer without its right.

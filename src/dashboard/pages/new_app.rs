@@ -38,6 +38,10 @@ pub(super) async fn render(context: &Context) -> Page {
         _ if !context.identity().has(TenantRole::Deployer) => {
             ("nodectl deploy", html! { p class="empty" { "Deploying needs the role deployer." } })
         }
+        _ if !app.is_empty() && !context.may_deploy(app) => (
+            "nodectl deploy",
+            html! { p class="empty" { "Deploying needs the role deployer for " (app) "." } },
+        ),
         "repository" => ("nodectl deploy --repo URL", repository(context, &last)),
         "template" => ("nodectl template ls", Box::pin(projects::template(context, &last)).await),
         "compose" => ("nodectl deploy -f compose.yaml", projects::compose(&last)),

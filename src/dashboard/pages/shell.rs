@@ -4,14 +4,14 @@ use super::Context;
 use crate::states;
 use crate::widgets::{self, section};
 use maud::{Html, html};
-use nodectl_proto::v1::{self, TenantRole};
+use nodectl_proto::v1;
 
 pub(super) fn render(context: &Context, status: &v1::AppStatus, target: &str) -> Vec<Html> {
-    if !context.identity().has(TenantRole::Deployer) {
-        return vec![html! { p class="empty" { "A shell needs the role deployer." } }];
+    let app = states::app_name(status);
+    if !context.may_deploy(app) {
+        return vec![html! { p class="empty" { "A shell needs the role deployer for " (app) "." } }];
     }
 
-    let app = states::app_name(status);
     let mut instances: Vec<String> = status.instances.iter().map(states::target).collect();
     instances.retain(|name| super::app::is_within(name, target));
     instances.sort();

@@ -64,8 +64,8 @@ pub(super) async fn render(context: &Context, id: &str) -> Page {
         @if let Some(status) = task.exit_status { span { "exit status " (status) } }
     } @else { (of_job) } };
 
-    let is_running = task.is_some_and(|task| task.state == "running");
-    let actions = html! { @if is_running { (context.button("Cancel task", "task-cancel", &[("id", id)])) } };
+    let may_cancel = task.is_some_and(|task| task.state == "running" && context.may_deploy(&task.owner));
+    let actions = html! { @if may_cancel { (context.button("Cancel task", "task-cancel", &[("id", id)])) } };
     let title = format!("Task {id}");
     let output = section("Output", widgets::filter("Search output", context.field("q")), widgets::log_view());
     let command = format!("nodectl job task logs {}", widgets::quote(id));

@@ -79,7 +79,7 @@ fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Html {
             @if !it.details.is_empty() { details { summary { "Details" } pre { (it.details) } } }
         }
         td { (time(it.started_at_ms)) }
-        td class="end" { @if is_firing(it, alerts) { (context.button("Silence", "silence", &[("id", it.id.as_str())])) } }
+        td class="end" { @if is_firing(it, alerts) && context.may_deploy(&it.app) { (context.button("Silence", "silence", &[("id", it.id.as_str())])) } }
     } });
 
     let columns = ["State", "Rule", "Subject", "Summary", "Started", ""];
@@ -94,7 +94,7 @@ fn silences(context: &Context, silences: &[v1::AlertSilence]) -> Html {
             td { (time(it.ends_at_ms)) }
             td { (it.created_by) }
             td class="wrap" { (it.reason) }
-            td class="end" { (context.button("End", "unsilence", &[("id", it.id.as_str())])) }
+            td class="end" { @if context.may_deploy(&it.app) { (context.button("End", "unsilence", &[("id", it.id.as_str())])) } }
         } }
     });
 

@@ -21,7 +21,7 @@ pub(in crate::pages) async fn of_app(context: &Context, app: &str) -> Html {
         Err(error) => return section("Source", html! {}, widgets::unavailable(&error)),
     };
     let actions = html! {
-        a class="button" href=(widgets::url("new", &[("app", app)])) { "Deploy" }
+        @if context.may_deploy(app) { a class="button" href=(widgets::url("new", &[("app", app)])) { "Deploy" } }
         @if connections.is_empty() { (context.button("Connect a repository", "repo-connect", &[("app", app)])) }
     };
     let body = html! {
