@@ -44,6 +44,9 @@ impl Sessions for LoopbackSessions {
         _cookie: &str,
         _host: &str,
     ) -> Result<Session, String> {
+        if form.secret.contains("nodectl1-") {
+            return Err("this dashboard runs on your own computer, and takes no token: use it at the cluster's address".to_owned());
+        }
         if !self.codes.take(form.secret) {
             return Err("this login link was already used or has expired".to_owned());
         }

@@ -58,6 +58,7 @@ impl Dashboard {
                 )
             }
             (_, true) => http::error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET"),
+            ("invite", _) if port.is_some() => http::html(StatusCode::OK, misplaced_invitation()),
             ("invite", _) => {
                 let viewer = self.viewer(request).map(|viewer| viewer.name).unwrap_or_default();
                 http::html(StatusCode::OK, invitation(viewer.rsplit_once('#').unwrap_or_default().0))
@@ -223,6 +224,16 @@ fn invitation(current_name: &str) -> Html {
     };
 
     page("You are invited", content)
+}
+
+/// `nodectl dashboard` acts with its own login, so it cannot make another.
+fn misplaced_invitation() -> Html {
+    let content = html! {
+        p role="alert" { "This dashboard runs on your own computer, for your own login, and accepts no invitations." }
+        p { "The invitation has not been used up. Open its whole link, which leads to the cluster itself." }
+    };
+
+    page("Open the invitation's link", content)
 }
 
 fn welcome(key: &str) -> Html {
