@@ -41,7 +41,7 @@ fn an_administrator_manages_tenants_and_a_member_sees_only_its_own() {
 
         browser.click("nav a[href='/ui/t/billing/activity']");
         browser.click("nav a[href='/ui/t/billing/audit']");
-        browser.sees("Tokens/Revoke");
+        browser.sees("Revoked the token");
         browser.sees("nodectl --tenant billing audit");
         browser.click("nav a[href='/ui/t/billing/access']");
         browser.click("nav a[href='/ui/t/billing/tenants']");

@@ -1,5 +1,6 @@
 //! The audit log of the open tenant, or of the whole cluster.
 
+use super::audit_sentence::Sentence;
 use crate::pages::{Context, Page};
 use crate::states::{State, Tone};
 use crate::widgets;
@@ -17,7 +18,7 @@ pub(in crate::pages) async fn render(context: &Context) -> Page {
     let request = v1::ListAuditRequest { all_tenants, refused, limit, ..Default::default() };
     let body = match context.read(rpc::audit::LIST, request).await {
         Ok(reply) => html! {
-            (table(context, reply.entries))
+            (table(context, &reply.entries))
             @if !reply.next_page_token.is_empty() {
                 p class="dim" { "This covers the newest " (limit) " entries. The command below lists all." }
             }
@@ -47,29 +48,31 @@ fn outcome(entry: &v1::AuditEntry) -> State {
     }
 }
 
-fn table(context: &Context, mut entries: Vec<v1::AuditEntry>) -> Html {
-    entries.retain(|it| {
+fn table(context: &Context, entries: &[v1::AuditEntry]) -> Html {
+    let mut entries: Vec<_> = entries.iter().map(|entry| (entry, Sentence::of(entry))).collect();
+    entries.retain(|(it, sentence)| {
         context.matches(&|| {
-            let fields = [&it.user, &it.credential, &it.source, &it.method, &it.target, &it.detail];
+            let fields =
+                [&it.user, &it.credential, &it.source, &it.method, &it.target, &it.detail, &sentence.text];
             format!("{} {} {}", fields.map(String::as_str).join(" "), it.tenant(), outcome(it).1)
         })
     });
 
-    let mut rows = entries.iter().map(|it| {
+    let mut rows = entries.iter().map(|(it, sentence)| {
         html! { tr id={ "entry-" (it.id) } {
             td class="dim" { (widgets::time(it.at_ms)) }
             td { (it.user) @if it.credential != it.user { div class="dim" { (it.credential) } } }
-            td { (it.source) }
-            td { (it.tenant.as_deref().unwrap_or("–")) }
-            td { (it.method) }
-            td class="wrap wide" {
-                (it.target) " " span class="dim" { (it.detail) }
+            td class="wrap wide" title=(it.method) {
+                (sentence.text)
+                @if !sentence.detail.is_empty() { div class="dim" { (sentence.detail) } }
                 @if !it.reason.is_empty() { div class="dim" { (widgets::prose(&it.reason)) } }
             }
             td { (widgets::badge(outcome(it))) @if it.count > 1 { " ×" (it.count) } }
+            td { (it.tenant.as_deref().unwrap_or("–")) }
+            td { (it.source) }
         } }
     });
 
-    let columns = ["Time", "User", "From", "Tenant", "Action", "Target", "Outcome"];
+    let columns = ["Time", "User", "Action", "Outcome", "Tenant", "From"];
     html! { div class="stacked" { (widgets::table(&columns, "No entries.", &mut rows)) } }
 }

@@ -3,6 +3,7 @@
 pub(super) mod activity;
 pub(super) mod alerts;
 pub(super) mod audit;
+mod audit_sentence;
 pub(super) mod incidents;
 pub(super) mod logs;
 mod period;
