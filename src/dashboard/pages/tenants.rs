@@ -1,4 +1,4 @@
-//! The viewer's tenants, with their usage and quotas.
+//! The viewer's tenants, with their reservations and quotas, or their use in a period.
 
 use super::{Context, Page};
 use crate::states::Tone;
@@ -7,9 +7,25 @@ use crate::{identity, scope};
 use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
+/// The value of `since`, the label, and the days.
+const PERIODS: [(&str, &str, u64); 4] =
+    [("", "Reserved now", 0), ("24h", "Used in 24 hours", 1), ("7d", "7 days", 7), ("30d", "30 days", 30)];
+const HOUR_MS: u64 = 3_600_000;
+
 pub(super) async fn render(context: &Context) -> Page {
-    let reply = context.read(rpc::tenants::LIST, v1::ListTenantsRequest::default()).await;
-    let body = reply.map_or_else(|error| widgets::unavailable(&error), |reply| table(context, reply.tenants));
+    let (since, _, days) =
+        PERIODS.into_iter().find(|it| it.0 == context.field("since")).unwrap_or(PERIODS[0]);
+    let tabs = period_tabs(since);
+
+    let (command, body) = if since.is_empty() {
+        let reply = context.read(rpc::tenants::LIST, v1::ListTenantsRequest::default()).await;
+        ("nodectl tenant ls".to_owned(), reply.map(|reply| table(context, reply.tenants)))
+    } else {
+        let request = v1::TenantTotalsRequest { window_ms: days * 24 * HOUR_MS };
+        let reply = context.sample(rpc::history::TENANT_TOTALS, request).await;
+        (format!("nodectl tenant ls --since {since}"), reply.map(|reply| totals(context, reply)))
+    };
+    let body = body.unwrap_or_else(|error| widgets::unavailable(&error));
 
     let status =
         context.read(rpc::self_service::GET, v1::GetSelfServiceRequest::default()).await.unwrap_or_default();
@@ -28,11 +44,45 @@ pub(super) async fn render(context: &Context) -> Page {
             (context.button("New tenant", "tenant-create", &[]))
         }
     };
-    Page::new(
-        "Tenants",
-        "nodectl tenant ls",
-        vec![widgets::heading("Tenants", facts, actions), body, obstacle],
-    )
+    Page::new("Tenants", &command, vec![widgets::heading("Tenants", facts, actions), tabs, body, obstacle])
+}
+
+fn period_tabs(since: &str) -> Html {
+    let mut tabs = PERIODS
+        .into_iter()
+        .map(|(value, label, _)| (label, widgets::url("tenants", &[("since", value)]), value == since));
+    widgets::tabs("Period", &mut tabs)
+}
+
+fn totals(context: &Context, mut reply: v1::TenantTotalsReply) -> Html {
+    let hours = reply.measured_ms.max(1) as f64 / HOUR_MS as f64;
+    let size = |gb_hours: f64| {
+        html! {
+            (widgets::number(gb_hours)) " GB-hours"
+            div class="dim" { (widgets::number(gb_hours / hours)) " GB on average" }
+        }
+    };
+
+    reply.tenants.retain(|it| context.matches(&|| it.tenant.clone()));
+    let mut rows = reply.tenants.iter().map(|it| {
+        html! { tr id={ "tenant-" (it.tenant) } {
+            td { a href=(scope::url(&it.tenant, "")) { (it.tenant) } }
+            td {
+                (widgets::number(it.cpu_hours)) " hours"
+                div class="dim" { (widgets::number(it.cpu_hours / hours)) " cores on average" }
+            }
+            td { (size(it.memory_gb_hours)) }
+            td { (size(it.disk_gb_hours)) }
+            td { (it.requests) }
+        } }
+    });
+
+    html! {
+        (widgets::table(&["Tenant", "CPU", "Memory", "Volumes", "Requests"], "No tenant matches the filter.", &mut rows))
+        p class="dim" {
+            "The history covers " (widgets::number(hours)) " hours of this period. Removed apps and volumes do not count."
+        }
+    }
 }
 
 fn table(context: &Context, mut tenants: Vec<v1::TenantView>) -> Html {
