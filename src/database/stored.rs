@@ -79,7 +79,8 @@ pub(crate) fn read<T: DeserializeOwned>(volume: &Path) -> Result<Option<T>, Erro
 /// Overwrites the spare file in place and exchanges the two. That needs no free space, so a member with a
 /// full disk can still be fenced.
 pub(crate) fn write(record: &impl Serialize, volume: &Path) -> Result<(), Error> {
-    let (path, spare) = (volume.join(FILE), volume.join(SPARE_FILE));
+    let path = volume.join(FILE);
+    let spare = volume.join(SPARE_FILE);
     let write = || -> io::Result<()> {
         let mut bytes = serde_json::to_vec(record)?;
         bytes.resize(bytes.len().max(FILE_BYTES), b' ');

@@ -183,7 +183,7 @@ fn plan_switchover(
     reports: BTreeMap<u32, Report>,
     to: &str,
 ) -> Result<Option<Roles>, Fault> {
-    let (key, roles) = (&database.key, &database.roles);
+    let Database { key, roles, .. } = database;
     if database.members == 1 {
         return Err(no_standby(key));
     }
@@ -222,7 +222,7 @@ fn plan_failover(
     reports: &BTreeMap<u32, Report>,
     accepts_loss: bool,
 ) -> Result<Roles, Fault> {
-    let (key, roles) = (&database.key, &database.roles);
+    let Database { key, roles, .. } = database;
     let Some(reason) = &roles.blocked else {
         return Err(Fault::Conflict(format!(
             "database {key} is {}, and fails over by itself whenever that is safe: to move a working primary, \

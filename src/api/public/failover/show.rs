@@ -81,15 +81,14 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject) -> Vec<String> {
     };
 
     let is_running = state.app(key).is_some_and(|app| !app.stopped && !app.removing);
-    state
-        .database_with_roles(key)
-        .filter(|_| is_running)
-        .map(|database| explain_database(state, database))
-        .unwrap_or_default()
+    match state.database_with_roles(key) {
+        Some(database) if is_running => explain_database(state, database),
+        _ => Vec::new(),
+    }
 }
 
 fn explain_database(state: &ClusterState, database: &Database) -> Vec<String> {
-    let (key, roles) = (&database.key, &database.roles);
+    let Database { key, roles, .. } = database;
     let member = |slot: u32| match state.member_node(database, slot) {
         Some(node) => format!("member {slot} on {}", node.name),
         None => format!("member {slot}"),
@@ -117,8 +116,9 @@ fn explain_database(state: &ClusterState, database: &Database) -> Vec<String> {
             "it recovers by itself when the missing members return; if they never will, {}",
             recovery_advice(state, database)
         ));
+        return lines;
     }
-    let Some(primary) = roles.serving_slot().filter(|_| roles.blocked.is_none()) else { return lines };
+    let Some(primary) = roles.serving_slot() else { return lines };
 
     lines.push(format!("its primary is {}, on timeline {}", member(primary), roles.last_timeline));
     let standbys: Vec<String> = roles.standbys.iter().map(|standby| member(standby.slot)).collect();

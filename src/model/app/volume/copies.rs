@@ -140,11 +140,12 @@ impl ClusterState {
 
     /// The first of [`Self::fallbacks_of`] that is available. A database's member gets its data from the others.
     pub fn best_fallback(&self, key: &VolumeKey, now: Timestamp) -> Option<VolumeCopy> {
+        if self.database_with_roles(&key.app).is_some() {
+            return None;
+        }
+
         let is_blank = |copy: &VolumeCopy| matches!(&copy.kind, Kind::Backup(backup) if backup.is_blank);
-        let mut copies = self.fallbacks_of(key, now).into_iter();
-        copies
-            .find(|copy| copy.is_available && !is_blank(copy))
-            .filter(|_| self.database_with_roles(&key.app).is_none())
+        self.fallbacks_of(key, now).into_iter().find(|copy| copy.is_available && !is_blank(copy))
     }
 
     /// The copies that are later than `at_ms` only by their time: they were made just after other data, such as an
