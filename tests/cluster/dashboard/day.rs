@@ -181,9 +181,12 @@ impl Day<'_> {
         self.act("db-remove", &[("confirm", "copy")], "Removing copy.");
 
         self.open("databases/main");
-        self.browser
-            .until(&format!("return new Date($('time[data-local]:last-of-type').dateTime) > {written_ms}"));
+        self.browser.sees("Restorable to any time from");
         self.act("db-backup", &[], "main is backed up until");
+        self.browser.until(&format!(
+            "return new Date(document.body.innerText.match(/backed up until (\\S+Z)/)[1]) >= {}",
+            written_ms / 1000 * 1000
+        ));
         self.act("db-restore", &[("new", "earlier")], "into earlier.");
         self.database_is_ready("earlier");
         assert_eq!(orders("earlier"), "42\n");
