@@ -7,7 +7,7 @@
 use crate::layout::{Environment, Layout};
 use crate::status::{Upstream, Wanted};
 use nodectl_model::database::layout::SOCKET_DIR;
-use nodectl_model::database::{Engine, REPLICATION_USER, SUPERUSER};
+use nodectl_model::database::{Engine, REPLICATION_USER, SUPERUSER, own};
 
 /// The managed settings whose values never change.
 const FIXED: [(&str, &str); 20] = [
@@ -110,14 +110,21 @@ fn managed(layout: &Layout, environment: &Environment, wanted: &Wanted) -> Vec<(
     settings
 }
 
-/// The gate. While it is closed, only the other members and the local superuser can connect.
+/// The gate. While it is closed, only the other members and the local superuser can connect. An app with a database of
+/// its own can connect to no other.
 fn hba(is_open: bool) -> String {
     let members = format!(
         "local all {SUPERUSER} trust\nlocal replication {SUPERUSER} trust\n\
          host postgres {REPLICATION_USER} all scram-sha-256\nhost replication {REPLICATION_USER} all scram-sha-256\n"
     );
-    let clients = "local all all trust\nhost all all all scram-sha-256\n";
-    if is_open { members + clients } else { members }
+    let confinement = format!("host all +{} all reject\n", own::GROUP);
+    if !is_open {
+        return members + &confinement;
+    }
+    format!(
+        "{members}local all all trust\nhost samerole +{} all scram-sha-256\n{confinement}host all all all scram-sha-256\n",
+        own::GROUP
+    )
 }
 
 pub(crate) fn quote(value: &str) -> String {
@@ -155,7 +162,7 @@ mod tests {
         {
             assert!(settings.contains(expected), "{expected} is not in {settings}");
         }
-        assert!(!hba.contains("host all"));
+        assert!(!hba.contains("host all all") && !hba.contains("samerole"));
     }
 
     #[test]

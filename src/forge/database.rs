@@ -7,6 +7,7 @@ use nodectl_controller::archive;
 use nodectl_model::ClusterState;
 use nodectl_model::database::Change;
 use nodectl_model::database::origin::Purpose;
+use nodectl_model::database::own::OwnName;
 use nodectl_model::ids::AppKey;
 use std::time::Duration;
 
@@ -32,20 +33,27 @@ impl Forge {
         let source = AppKey { tenant: app.tenant.clone(), app: name };
         self.platform.fork_for_preview(&source, &fork).await?;
 
-        // The fork takes the variable that the original app has for its database.
+        // The fork takes the variable that the original app has for its database, and the app's own database if it has one.
         let state = self.store.view().state;
-        let variable =
-            state.database(&source).and_then(|it| state.users_of_database(it).remove(&preview.parent));
-        let variable = variable.unwrap_or_else(|| "DATABASE_URL".to_owned());
+        let (variable, own) = use_by(&state, &preview.parent_key(app), &source);
         self.store
-            .propose(by, Change::Attach { app: app.app.clone(), variable }.of(&fork, Vec::new()))
+            .propose(by, Change::Attach { app: app.app.clone(), variable, own }.of(&fork, Vec::new()))
             .await?;
 
         let copied = tokio::time::timeout(FORK_TIMEOUT, archive::await_copy(&*self.store, &fork)).await;
         let copied = copied.map_err(|_| {
             Fault::Unavailable(format!("the database {fork} is not ready: see `nodectl db show {fork}`"))
         })?;
-        copied.map_err(|cause| Fault::Conflict(format!("could not create the fork {fork}: {cause}")))
+        let Err(cause) = copied else { return Ok(()) };
+
+        // A failed mask is not tried again, so the next deploy needs a new fork.
+        let source = state.database(&fork).and_then(|database| database.pending_source());
+        if source.is_some_and(|source| source.mask.is_some())
+            && let Err(error) = self.platform.purge_database(&fork).await
+        {
+            tracing::warn!(%error, database = %fork, "could not remove a preview's failed fork");
+        }
+        Err(Fault::Conflict(format!("could not create the fork {fork}: {cause}")))
     }
 
     /// Returns whether the fork is gone. Another database of that name is left alone.
@@ -66,5 +74,17 @@ impl Forge {
             self.platform.purge_database(&fork.key).await?;
         }
         Ok(false)
+    }
+}
+
+/// The first variable in which `app` gets a database on `server`, and that database unless it is the shared one.
+fn use_by(state: &ClusterState, app: &AppKey, server: &AppKey) -> (String, Option<OwnName>) {
+    let release = state.app(app).and_then(|app| state.base_release(app));
+    let spec = release.map(|release| release.spec.clone()).unwrap_or_default();
+    let resolved = state.resolve_databases(app, &spec).unwrap_or_default();
+    let found = resolved.into_iter().find(|(_, database)| database.server.key == *server);
+    match found {
+        Some((variable, database)) => (variable, database.own.cloned()),
+        None => ("DATABASE_URL".to_owned(), None),
     }
 }

@@ -93,10 +93,22 @@ impl DataDirectory {
 
     /// The directories and files that belong in a copy, each directory before its entries.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Result<Found>> + Send + use<> {
-        walk(&self.root).filter(|found| {
+        self.entries_where(is_copied)
+    }
+
+    /// Likewise for a stopped server, whose WAL belongs in a copy too.
+    pub(super) fn entries_with_wal(&self) -> impl Iterator<Item = Result<Found>> + Send + use<> {
+        self.entries_where(|path| is_copied(path) || path.starts_with(WAL))
+    }
+
+    fn entries_where(
+        &self,
+        is_wanted: fn(&Path) -> bool,
+    ) -> impl Iterator<Item = Result<Found>> + Send + use<> {
+        walk(&self.root).filter(move |found| {
             let Ok(found) = found else { return true };
             let is_plain = matches!(found.entry.stamp.kind(), FileType::Directory | FileType::RegularFile);
-            is_plain && is_copied(&found.entry.path)
+            is_plain && is_wanted(&found.entry.path)
         })
     }
 

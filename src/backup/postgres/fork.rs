@@ -6,7 +6,7 @@
 use super::data::{BackupEnd, LABEL, check_space, create_file};
 use super::{DataDirectory, Recovery, SEGMENT_BYTES};
 use crate::error::{Error, Result};
-use crate::walk::Stamp;
+use crate::walk::{Found, Stamp};
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
@@ -24,30 +24,20 @@ impl DataDirectory {
         reserve_bytes: u64,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<bool> {
-        let mut is_linked = true;
-        for found in self.entries() {
-            let mut found = found?;
-            if is_cancelled() {
-                return Err(Error::failed("the copy was cancelled"));
-            }
+        copy_entries(self.entries(), target, reserve_bytes, is_cancelled)
+    }
 
-            let is_file = found.entry.stamp.is_file();
-            let original = if is_file { found.open()? } else { None };
-            let (path, Stamp { uid, gid, .. }) = (target.join(&found.entry.path), found.entry.stamp);
-            let created = match original {
-                // It was deleted meanwhile, as the WAL will say.
-                None if is_file => continue,
-                None => fs::DirBuilder::new().mode(0o700).create(&path).map(|()| true),
-                Some(original) => {
-                    let copy = File::options().write(true).create_new(true).mode(0o600).open(&path);
-                    copy.and_then(|copy| copy_file(&original, &copy, reserve_bytes))
-                }
-            };
-
-            let owned = created.and_then(|is_link| chown(&path, Some(uid), Some(gid)).map(|()| is_link));
-            is_linked &= owned.map_err(Error::file("copy", &found.entry.path))?;
-        }
-        Ok(is_linked)
+    /// As [`Self::copy_to`], for a server that has shut down cleanly. The copy is complete.
+    ///
+    /// # Errors
+    /// As [`Self::copy_to`].
+    pub fn copy_stopped_to(
+        &self,
+        target: &Path,
+        reserve_bytes: u64,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<bool> {
+        copy_entries(self.entries_with_wal(), target, reserve_bytes, is_cancelled)
     }
 
     /// # Errors
@@ -73,6 +63,38 @@ impl DataDirectory {
         written.map_err(Error::file("write", Path::new(LABEL)))?;
         Ok(Recovery { timeline, last_lsn: None })
     }
+}
+
+fn copy_entries(
+    entries: impl Iterator<Item = Result<Found>>,
+    target: &Path,
+    reserve_bytes: u64,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<bool> {
+    let mut is_linked = true;
+    for found in entries {
+        let mut found = found?;
+        if is_cancelled() {
+            return Err(Error::failed("the copy was cancelled"));
+        }
+
+        let is_file = found.entry.stamp.is_file();
+        let original = if is_file { found.open()? } else { None };
+        let (path, Stamp { uid, gid, .. }) = (target.join(&found.entry.path), found.entry.stamp);
+        let created = match original {
+            // It was deleted meanwhile, as the WAL will say.
+            None if is_file => continue,
+            None => fs::DirBuilder::new().mode(0o700).create(&path).map(|()| true),
+            Some(original) => {
+                let copy = File::options().write(true).create_new(true).mode(0o600).open(&path);
+                copy.and_then(|copy| copy_file(&original, &copy, reserve_bytes))
+            }
+        };
+
+        let owned = created.and_then(|is_link| chown(&path, Some(uid), Some(gid)).map(|()| is_link));
+        is_linked &= owned.map_err(Error::file("copy", &found.entry.path))?;
+    }
+    Ok(is_linked)
 }
 
 /// Returns whether the copy is a reflink. Data that is appended meanwhile is in the WAL.

@@ -28,30 +28,32 @@ const FAILURES_TO_REPORT: u32 = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A volume whose content waits on its node, and how it was made.
-struct Staged {
-    volume: VolumeRecord,
-    method: &'static str,
+pub(super) struct Staged {
+    pub volume: VolumeRecord,
+    pub method: &'static str,
 }
 
 /// The failure of one attempt.
-struct Failure {
-    message: String,
+pub(super) enum Failure {
+    Passing(String),
     /// Waiting is unlikely to help, so it is reported at once.
-    is_lasting: bool,
+    Lasting(String),
+    /// Another attempt would only repeat a whole copy in vain.
+    Final(String),
 }
 
 impl From<String> for Failure {
     fn from(message: String) -> Self {
-        Self { message, is_lasting: false }
+        Self::Passing(message)
     }
 }
 
 impl From<v1::BackupJobFailure> for Failure {
     fn from(failure: v1::BackupJobFailure) -> Self {
         use v1::backup_job_failure::Kind;
-        Self {
-            is_lasting: !matches!(failure.kind(), Kind::Other | Kind::Node | Kind::Unreachable),
-            message: failure.message,
+        match failure.kind() {
+            Kind::Other | Kind::Node | Kind::Unreachable => Self::Passing(failure.message),
+            _ => Self::Lasting(failure.message),
         }
     }
 }
@@ -62,13 +64,21 @@ impl Archiver {
         while let Some((state, database)) = self.current(&subject) {
             let Some(source) = database.pending_source() else { return };
             let Err(failure) = self.try_fill(&state, &database, source).await else { return };
-            tracing::warn!(database = %database.key, error = failure.message, "could not fill a copy");
+            let (Failure::Passing(message) | Failure::Lasting(message) | Failure::Final(message)) = &failure;
+            tracing::warn!(database = %database.key, error = message.as_str(), "could not fill a copy");
 
-            let problem = Some(plain_text(&failure.message, MESSAGE_BYTES_MAX));
+            let problem = Some(plain_text(message, MESSAGE_BYTES_MAX));
             failures += 1;
-            if (failure.is_lasting || failures >= FAILURES_TO_REPORT) && problem != source.problem {
+            let is_due = !matches!(failure, Failure::Passing(_)) || failures >= FAILURES_TO_REPORT;
+            let mut is_reported = problem == source.problem;
+            if is_due && !is_reported {
                 let action = Change::Fill { id: database.id.clone(), problem }.of(&database.key, Vec::new());
-                let _ = self.store.propose(AUTHOR, action).await;
+                is_reported = self.store.propose(AUTHOR, action).await.is_ok();
+            }
+
+            if is_reported && matches!(failure, Failure::Final(_)) {
+                // Work that returns would start again. The removal of the database ends it.
+                std::future::pending::<()>().await;
             }
             sleep(RETRY.delay(failures - 1)).await;
         }
@@ -82,13 +92,14 @@ impl Archiver {
     ) -> Result<(), Failure> {
         let original = AppKey { tenant: database.key.tenant.clone(), app: source.database.clone() };
         let mut changes = Vec::new();
-        let Staged { volume, method } = match &source.point {
-            Point::Fork { id } => {
+        let Staged { volume, method } = match (&source.mask, &source.point) {
+            (Some(mask), _) => Box::pin(self.stage_masked(database, mask)).await?,
+            (None, Point::Fork { id }) => {
                 let found = state.database(&original).filter(|found| found.id == *id);
                 let found = found.ok_or_else(|| lasting(format!("database {original} was removed")))?;
                 self.stage_fork(state, database, found).await?
             }
-            Point::Archive { path, at_us } => {
+            (None, Point::Archive { path, at_us }) => {
                 let revoked = state.revoked_logins(&original.tenant).map_err(|it| lasting(it.to_string()))?;
                 let digests = |is_removed: bool| -> Vec<String> {
                     let logins = revoked.iter().filter(|login| login.is_removed == is_removed);
@@ -173,8 +184,12 @@ impl Archiver {
             return self.stage_restore(state, database, &access, &uploaded.path, job).await;
         }
 
-        let operation =
-            operation("", Some(primary), Some(&volume), Work::Fork(v1::ForkDatabaseJob { keeps_users }));
+        let operation = operation(
+            "",
+            Some(primary),
+            Some(&volume),
+            Work::Fork(v1::ForkDatabaseJob { keeps_users, is_masked: false }),
+        );
         let reply = self
             .run_on(volume.node, v1::BackupJob { operation: Some(operation), ..Default::default() })
             .await?;
@@ -203,7 +218,11 @@ impl Archiver {
     }
 
     /// Gives up if the node goes down.
-    async fn run_on(&self, node: NodeId, job: v1::BackupJob) -> Result<v1::BackupJobReply, Failure> {
+    pub(super) async fn run_on(
+        &self,
+        node: NodeId,
+        job: v1::BackupJob,
+    ) -> Result<v1::BackupJobReply, Failure> {
         tokio::select! {
             outcome = self.runner.run_job(Some(node), job) => Ok(outcome?),
             () = self.until_down(node) => Err("the node that was copying it went down".to_owned().into()),
@@ -231,7 +250,7 @@ pub async fn await_copy(store: &dyn Store, key: &AppKey) -> Result<(), String> {
             return Err(problem);
         }
         let serves = match database.engine {
-            Engine::Postgres => database.roles.serving_slot().is_some(),
+            Engine::Postgres => database.roles.serving_slot().is_some() && !database.own.is_pending(),
             Engine::Valkey => state.instances_of(key).any(|instance| instance.is_ready()),
         };
         if serves {
@@ -252,6 +271,6 @@ fn choose_node(state: &ClusterState, database: &Database) -> Result<NodeId, Fail
     Err(format!("{NO_NODE}: {}", reason.unwrap_or_else(|| "none accepts instances".into())).into())
 }
 
-fn lasting(message: String) -> Failure {
-    Failure { message, is_lasting: true }
+pub(super) fn lasting(message: String) -> Failure {
+    Failure::Lasting(message)
 }

@@ -7,7 +7,9 @@ mod base;
 pub mod catalogue;
 mod copy;
 mod keepers;
+mod mask;
 mod orphans;
+mod own;
 mod rehearse;
 mod restore_point;
 mod shortening;
@@ -15,6 +17,7 @@ mod verify;
 mod wal;
 
 pub use copy::{NO_NODE, await_copy};
+pub use mask::MaskError;
 pub use wal::flush;
 
 use crate::EffectError;
@@ -36,8 +39,10 @@ use nodectl_model::cluster::records::DATABASE_ARCHIVE;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::Database;
 use nodectl_model::database::archive::{self, Archive};
+use nodectl_model::database::mask::Mask;
 use nodectl_model::database::members::{FULL_PREFIX, REGROWTH_PREFIX};
 use nodectl_model::database::origin::Purpose;
+use nodectl_model::database::own::OwnName;
 use nodectl_model::database::usage::SHORTAGES_PREFIX;
 use nodectl_model::database::users::login;
 use nodectl_model::database::users::set_aside;
@@ -65,6 +70,12 @@ const VERIFICATIONS: Limits = Limits { per_tenant: 1, total: 4, reserve: 0 };
 pub trait Databases: Send + Sync + 'static {
     /// Creates a fork with one member, unless it exists.
     async fn fork(&self, original: &AppKey, new: &AppKey, purpose: Purpose) -> Result<(), EffectError>;
+    /// Creates the temporary copy in which the first data of `database` is masked.
+    async fn create_masking_copy(&self, database: &Database) -> Result<(), EffectError>;
+    /// Runs the mask in such a copy, and loads the copy's dump into a new data directory on its volume.
+    async fn mask(&self, copy: &Database, mask: &Mask) -> Result<(), MaskError>;
+    /// Sets up the server's own databases of apps. Returns the reason for each that Postgres refuses.
+    async fn provide_own(&self, server: &Database) -> Result<BTreeMap<OwnName, String>, EffectError>;
     /// Removes a database, and deletes its volumes.
     async fn discard(&self, key: &AppKey) -> Result<(), EffectError>;
     /// The base system of a Postgres release; `None` if its image cannot be read now.
@@ -98,6 +109,8 @@ enum Work {
     Verify(String),
     Expire,
     Fill(Subject),
+    /// For this revision of the apps' own databases.
+    ProvideOwn(Subject, u64),
     Rehearse(AppKey, DeploymentId),
     RecordRestorePoint(AppKey, DeploymentId),
     /// Removes the forks and records that have served their purpose.
@@ -112,6 +125,13 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
     let is_living = |database: &&Arc<Database>| state.app(&database.key).is_some_and(|app| !app.removing);
     for database in state.databases.values().filter(is_living) {
         let subject = || (database.key.clone(), database.id.clone());
+        let own = &database.own;
+        if (own.is_pending() || own.has_problem())
+            && database.roles.serving_slot().is_some()
+            && state.primary_volume(database).is_some()
+        {
+            wanted.insert(Work::ProvideOwn(subject(), own.revision));
+        }
         if database.pending_source().is_some() {
             wanted.insert(Work::Fill(subject()));
         } else if database.is_archived() && store.is_some() && !awaits_swap(state, database) {
@@ -251,6 +271,7 @@ impl Archiver {
             Work::Verify(id) => self.verify(id).boxed(),
             Work::Expire => self.expire_periodically().boxed(),
             Work::Fill(subject) => self.fill(subject).boxed(),
+            Work::ProvideOwn(subject, _) => self.provide_own_databases(subject).boxed(),
             Work::Rehearse(app, deployment) => self.rehearse(app, deployment).boxed(),
             Work::RecordRestorePoint(app, deployment) => self.record_restore_point(app, deployment).boxed(),
             Work::CleanUp => self.clean_up().boxed(),

@@ -2,7 +2,7 @@
 
 use super::layout::SOCKET_DIR;
 use super::users::login;
-use super::{APP_USER, REPLICATION_USER, SUPERUSER};
+use super::{APP_USER, REPLICATION_USER, SUPERUSER, own};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -197,24 +197,28 @@ pub fn default_name(name: &str, version: &str, image: &str) -> String {
 pub fn create_temporary_role(user: &str, password: &str) -> String {
     format!(
         "DO $role$ BEGIN IF to_regrole('{user}') IS NULL THEN {} END IF; END $role$; {}",
-        create_app_alias(user),
+        create_alias(user, APP_USER),
         login::apply(user, password)
     )
 }
 
-/// Creates a role whose sessions act as the app's role and have its settings, so that role owns what they create.
-pub fn create_app_alias(role: &str) -> String {
+/// Creates a role whose sessions act as `owner` and have its settings, so that role owns what they create. Both are
+/// SQL identifiers.
+pub fn create_alias(role: &str, owner: &str) -> String {
     format!(
-        "CREATE ROLE {role} IN ROLE {APP_USER};
+        "CREATE ROLE {role} IN ROLE {owner};
          INSERT INTO pg_db_role_setting SELECT setdatabase, '{role}'::regrole, setconfig
-             FROM pg_db_role_setting WHERE setrole = '{APP_USER}'::regrole;
-         ALTER ROLE {role} SET role = {APP_USER};"
+             FROM pg_db_role_setting WHERE setrole = '{owner}'::regrole;
+         ALTER ROLE {role} SET role = {owner};"
     )
 }
 
-/// The condition for the sessions that the old password has opened.
+/// The condition for the sessions that the old passwords have opened.
 pub fn opened_before(changed_at: &str) -> String {
-    format!("usename = '{APP_USER}' AND client_port > 0 AND backend_start < '{changed_at}'")
+    format!(
+        "(usename = '{APP_USER}' OR usename IN ({})) AND client_port > 0 AND backend_start < '{changed_at}'",
+        own::roles()
+    )
 }
 
 /// Ends the sessions that meet a condition on `pg_stat_activity`.

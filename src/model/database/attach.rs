@@ -1,7 +1,8 @@
 //! Gives apps the URLs of databases. An app names a database in its manifest's `databases`, or
 //! `db attach` names the app in the database's record. Each release stores the union of both.
 
-use super::{Credential, Database};
+use super::Database;
+use super::own::OwnName;
 use crate::app::AppSpec;
 use crate::app::config::{Merged, Origin, check_variable};
 use crate::app::network::Dependency;
@@ -9,10 +10,11 @@ use crate::app::secret::named;
 use crate::apply::Effects;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
-use crate::ids::{AppKey, AppName};
+use crate::ids::{AppKey, AppName, SecretName};
 use crate::state::ClusterState;
 use crate::syntax::suggest::nearest;
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// Every server keeps the record in memory, and a snapshot record is limited in size.
 const ATTACHMENTS_MAX: usize = 1000;
@@ -23,6 +25,28 @@ pub struct DatabaseUse {
     pub database: AppName,
     /// `None` is the engine's usual variable.
     pub variable: Option<String>,
+    /// The `blog` of `main/blog`; `None` is the server's shared database.
+    pub own: Option<OwnName>,
+}
+
+/// The database whose URL a variable gets.
+#[derive(Clone, Copy, Debug)]
+pub struct ResolvedDatabase<'a> {
+    pub server: &'a Database,
+    pub own: Option<&'a OwnName>,
+}
+
+impl ResolvedDatabase<'_> {
+    pub fn url_secret(&self) -> SecretName {
+        self.server.url_secret(self.own)
+    }
+}
+
+/// `main` or `main/blog`.
+impl fmt::Display for ResolvedDatabase<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&OwnName::join(&self.server.key.app, self.own))
+    }
 }
 
 impl ClusterState {
@@ -34,22 +58,28 @@ impl ClusterState {
         &self,
         app: &AppKey,
         spec: &AppSpec,
-    ) -> Result<BTreeMap<String, &Database>, String> {
-        let mut uses: Vec<(String, &Database)> = self.attachments_of(app).collect();
-        for DatabaseUse { database, variable } in &spec.network.databases {
-            let database =
+    ) -> Result<BTreeMap<String, ResolvedDatabase<'_>>, String> {
+        let mut uses: Vec<(String, ResolvedDatabase<'_>)> = self.attachments_of(app).collect();
+        for DatabaseUse { database, variable, own } in &spec.network.databases {
+            let server =
                 self.usable_database(&AppKey { tenant: app.tenant.clone(), app: database.clone() })?;
-            uses.push((variable.clone().unwrap_or_else(|| database.engine.variable().to_owned()), database));
+            let variable = variable.clone().unwrap_or_else(|| server.engine.variable().to_owned());
+            let known = own.as_ref().and_then(|own| server.own.databases.get_key_value(own));
+            if let (Some(own), None) = (own, known) {
+                return Err(format!(
+                    "there is no database {database}/{own}: a deploy of the manifest creates it"
+                ));
+            }
+            uses.push((variable, ResolvedDatabase { server, own: known.map(|(name, _)| name) }));
         }
 
         let mut resolved = BTreeMap::new();
         for (variable, database) in uses {
             let Some(other) = resolved.insert(variable.clone(), database) else { continue };
-            if other.key != database.key {
+            if other.server.key != database.server.key || other.own != database.own {
                 return Err(format!(
-                    "the databases {0} and {1} would both set {variable}: name the variables, as in \
-                     databases = {{ OTHER_URL = \"{1}\" }}, or detach one",
-                    other.key, database.key
+                    "the databases {other} and {database} would both set {variable}: name the variables, as in \
+                     databases = {{ OTHER_URL = \"{database}\" }}, or detach one"
                 ));
             }
         }
@@ -79,14 +109,11 @@ impl ClusterState {
         // A deploy checks the databases separately, and is refused with the cause.
         let resolved = self.resolve_databases(app, spec).unwrap_or_default();
         for (variable, database) in &resolved {
-            let origin = Origin::Dependency(Dependency::local(database.key.app.clone()));
-            merged.lay_secrets(
-                &origin,
-                &BTreeMap::from([(variable.clone(), database.secret(Credential::Url))]),
-            );
+            let origin = Origin::Dependency(Dependency::local(database.server.key.app.clone()));
+            merged.lay_secrets(&origin, &BTreeMap::from([(variable.clone(), database.url_secret())]));
         }
 
-        resolved.into_iter().map(|(variable, database)| (variable, database.key.app.clone())).collect()
+        resolved.into_iter().map(|(variable, database)| (variable, database.server.key.app.clone())).collect()
     }
 
     pub(super) fn attach_database(
@@ -95,6 +122,7 @@ impl ClusterState {
         key: &AppKey,
         name: &AppName,
         variable: &str,
+        own: Option<&OwnName>,
     ) -> Result<Reply, Rejection> {
         let mut database = self.cloned_database(key)?;
         self.living_app(key)?;
@@ -103,10 +131,22 @@ impl ClusterState {
         if self.databases.contains_key(&app) {
             return Err(Rejection::Invalid(format!("{app} is a database, not an app")));
         }
+        let full_name = OwnName::join(&key.app, own);
+        if own.is_some_and(|own| !database.own.databases.contains_key(own)) {
+            return Err(Rejection::NotFound(format!("there is no database {full_name}")));
+        }
+        let present = database.own.attached.get(name);
+        if database.attachments.contains_key(name) && present != own {
+            return Err(Rejection::Conflict(format!(
+                "app {app} is attached to {}, whose data it would leave behind: add --replace, or name both in its \
+                 manifest's `databases`",
+                OwnName::join(&key.app, present)
+            )));
+        }
         if database.attachments.get(name).is_some_and(|known| known == variable) {
             return Ok(Reply::Unchanged);
         }
-        if let Some(source) = self.other_source_of(&app, variable, key) {
+        if let Some(source) = self.other_source_of(&app, variable, key, own) {
             return Err(Rejection::Conflict(format!(
                 "app {app} already gets {variable} from {source}: remove that first, or choose another variable \
                  with --as"
@@ -119,8 +159,9 @@ impl ClusterState {
         }
 
         database.attachments.insert(name.clone(), variable.to_owned());
+        database.own.attached.extend(own.map(|own| (name.clone(), own.clone())));
         self.put_database(fx, database);
-        let message = format!("database {key} attached as {variable}");
+        let message = format!("database {full_name} attached as {variable}");
         fx.event(EventKind::ConfigChanged, Some(&app), app.to_string(), message);
         Ok(Reply::Done)
     }
@@ -134,6 +175,7 @@ impl ClusterState {
         let mut database = self.cloned_database(key)?;
         let app = AppKey { tenant: key.tenant.clone(), app: name.clone() };
         if database.attachments.remove(name).is_some() {
+            database.own.attached.remove(name);
             self.put_database(fx, database);
             fx.event(
                 EventKind::ConfigChanged,
@@ -169,12 +211,18 @@ impl ClusterState {
         )))
     }
 
-    fn attachments_of<'a>(&'a self, app: &AppKey) -> impl Iterator<Item = (String, &'a Database)> + use<'a> {
+    fn attachments_of<'a>(
+        &'a self,
+        app: &AppKey,
+    ) -> impl Iterator<Item = (String, ResolvedDatabase<'a>)> + use<'a> {
         let name = app.app.clone();
         let living = self
             .databases_of(&app.tenant)
             .filter(move |it| self.app(&it.key).is_some_and(|app| !app.removing));
-        living.filter_map(move |database| Some((database.attachments.get(&name)?.clone(), &**database)))
+        living.filter_map(move |server| {
+            let variable = server.attachments.get(&name)?.clone();
+            Some((variable, ResolvedDatabase { server, own: server.own.attached.get(&name) }))
+        })
     }
 
     fn usable_database(&self, key: &AppKey) -> Result<&Database, String> {
@@ -198,19 +246,27 @@ impl ClusterState {
     }
 
     /// Describes the source of the app's variable that would hide, or compete with, the URL of `database`.
-    fn other_source_of(&self, app: &AppKey, variable: &str, database: &AppKey) -> Option<String> {
+    fn other_source_of(
+        &self,
+        app: &AppKey,
+        variable: &str,
+        database: &AppKey,
+        own: Option<&OwnName>,
+    ) -> Option<String> {
         let release = self.app(app).and_then(|app| self.base_release(app));
         let spec = release.map(|release| release.spec.clone()).unwrap_or_default();
 
         let resolved = self.resolve_databases(app, &spec).unwrap_or_default();
-        if let Some(other) = resolved.get(variable).filter(|other| other.key != *database) {
-            return Some(format!("database {}", other.key));
+        if let Some(other) =
+            resolved.get(variable).filter(|other| other.server.key != *database || other.own != own)
+        {
+            return Some(format!("database {other}"));
         }
 
         let mut processes = spec.processes.iter();
-        let own =
+        let process =
             processes.find(|(_, it)| it.env.contains_key(variable) || it.secrets.contains_key(variable));
-        if let Some((name, _)) = own {
+        if let Some((name, _)) = process {
             return Some(format!("the env of process {name}"));
         }
 

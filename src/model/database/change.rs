@@ -1,13 +1,15 @@
 //! Applies `Action::ChangeDatabase`: a change to the record, then ordinary commands on the database's app,
 //! secrets and volumes. Either all of them take effect or none.
 
+use super::mask::{Mask, MaskUse};
+use super::own::OwnName;
 use super::{Database, Engine, Origin};
 use crate::apply::Effects;
 use crate::command::{Action, Rejection, Reply, Touched};
 use crate::ids::{AppKey, AppName, SecretName};
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A change to a database's record. The log stores it as JSON.
@@ -24,6 +26,9 @@ pub enum Change {
     Attach {
         app: AppName,
         variable: String,
+        /// The app gets this database in place of the shared one. Since level 9.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        own: Option<OwnName>,
     },
     Detach {
         app: AppName,
@@ -60,6 +65,25 @@ pub enum Change {
     Swap {
         other: AppName,
         other_id: String,
+    },
+    /// The steps store its URL. Since level 9.
+    AddOwn {
+        name: OwnName,
+    },
+    /// The steps remove its URL. Since level 9.
+    RemoveOwn {
+        name: OwnName,
+    },
+    /// The data with this id has the own databases of this revision, except those with a problem. Since level 9.
+    ProvideOwn {
+        id: String,
+        revision: u64,
+        problems: BTreeMap<OwnName, String>,
+    },
+    /// Since level 9.
+    SetMask {
+        used_for: MaskUse,
+        mask: Option<Mask>,
     },
     /// The steps remove the app, and the record goes with it.
     Remove,
@@ -107,7 +131,9 @@ impl ClusterState {
         match change {
             Change::Create(database) => self.create_database(fx, key, database),
             Change::Update { members, major } => self.update_database(fx, key, *members, *major),
-            Change::Attach { app, variable } => self.attach_database(fx, key, app, variable),
+            Change::Attach { app, variable, own } => {
+                self.attach_database(fx, key, app, variable, own.as_ref())
+            }
             Change::Detach { app } => self.detach_database(fx, key, app),
             Change::SetRoles { roles, modified, event } => {
                 self.set_roles(fx, key, roles, *modified, event.as_deref())
@@ -119,6 +145,12 @@ impl ClusterState {
             Change::KeepPrimary { modified } => self.keep_only_primary(fx, key, *modified),
             Change::Fill { id, problem } => self.fill_database(fx, key, id, problem.as_deref()),
             Change::Swap { other, other_id } => self.swap_databases(fx, key, other, other_id),
+            Change::AddOwn { name } => self.add_own_database(fx, key, name),
+            Change::RemoveOwn { name } => self.remove_own_database(fx, key, name),
+            Change::ProvideOwn { id, revision, problems } => {
+                self.note_own_databases(fx, key, id, *revision, problems)
+            }
+            Change::SetMask { used_for, mask } => self.set_mask(fx, key, *used_for, mask.as_ref()),
             Change::Remove => self.check_unattached(&self.cloned_database(key)?).map(|()| Reply::Done),
             Change::Steps => self.cloned_database(key).map(|_| Reply::Unchanged),
         }
@@ -213,6 +245,7 @@ impl ClusterState {
         let attached: Vec<Database> = attached.map(|database| Database::clone(database)).collect();
         for mut database in attached {
             database.attachments.remove(&key.app);
+            database.own.attached.remove(&key.app);
             self.put_database(fx, database);
         }
 

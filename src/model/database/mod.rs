@@ -15,8 +15,10 @@ pub mod image;
 pub mod imports;
 pub mod layout;
 pub mod manifest;
+pub mod mask;
 pub mod members;
 pub mod origin;
+pub mod own;
 pub mod parameters;
 pub mod protocol;
 pub mod rehearsal;
@@ -31,7 +33,7 @@ pub mod users;
 pub mod valkey_limit;
 mod valkey_members;
 
-pub use attach::DatabaseUse;
+pub use attach::{DatabaseUse, ResolvedDatabase};
 pub use change::Change;
 
 use crate::ids::{AppKey, AppName, ProcessName, SecretName, TenantName};
@@ -76,6 +78,12 @@ pub struct Database {
     pub set_aside_from: Option<AppName>,
     /// The apps that `db attach` named, each with its variable. An app need not exist yet.
     pub attachments: BTreeMap<AppName, String>,
+    /// The databases that single apps have on this server. Since level 9.
+    #[serde(default, skip_serializing_if = "own::OwnDatabases::is_unused")]
+    pub own: own::OwnDatabases,
+    /// Since level 9.
+    #[serde(default, skip_serializing_if = "mask::Masks::is_empty")]
+    pub masks: mask::Masks,
     /// Stays at its default unless [`Database::has_roles`].
     #[serde(default)]
     pub roles: roles::Roles,
@@ -130,6 +138,8 @@ impl Database {
             origin,
             set_aside_from: None,
             attachments: BTreeMap::new(),
+            own: own::OwnDatabases::default(),
+            masks: mask::Masks::default(),
             roles: roles::Roles::default(),
             created_at: Timestamp::default(),
             modified: 0,
@@ -160,7 +170,8 @@ impl Database {
     }
 
     pub fn secrets(&self) -> impl Iterator<Item = SecretName> {
-        self.engine.credentials().iter().map(|credential| self.secret(*credential))
+        let shared = self.engine.credentials().iter().map(|credential| self.secret(*credential));
+        shared.chain(self.own.databases.keys().map(|name| self.url_secret(Some(name))))
     }
 }
 
@@ -201,10 +212,7 @@ impl Engine {
     pub fn url_of(self, user: &str, host: &str, password: &str) -> String {
         let port = self.port();
         match self {
-            // SQLAlchemy refuses `postgres://`, and Go's lib/pq requires TLS unless the URL says otherwise.
-            Engine::Postgres => {
-                format!("postgresql://{user}:{password}@{host}:{port}/{APP_DATABASE}?sslmode=disable")
-            }
+            Engine::Postgres => postgres_url(user, password, host, APP_DATABASE),
             Engine::Valkey => format!("redis://default:{password}@{host}:{port}"),
         }
     }
@@ -221,6 +229,13 @@ impl Engine {
             Engine::Valkey => &[Credential::Password, Credential::Url, Credential::ConfigFile],
         }
     }
+}
+
+/// The URL of a database in the Postgres server at `host`. No part may need escaping.
+pub fn postgres_url(user: &str, password: &str, host: &str, database: &str) -> String {
+    let port = Engine::Postgres.port();
+    // SQLAlchemy refuses `postgres://`, and Go's lib/pq requires TLS unless the URL says otherwise.
+    format!("postgresql://{user}:{password}@{host}:{port}/{database}?sslmode=disable")
 }
 
 impl fmt::Display for Engine {

@@ -3,6 +3,7 @@
 //! A copy's app has no instances at first. The leader stages the first member's volume on a node, and one
 //! command then records that volume and scales the app up.
 
+use super::mask::{Mask, MaskUse};
 use super::{Database, Origin, VOLUME};
 use crate::app::volume::trash::VolumeChange;
 use crate::app::volume::{VolumeKey, VolumeRecord};
@@ -35,6 +36,12 @@ pub struct Source {
     /// The id of the source that has the archive; empty for the cluster's store. Since level 5.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub store: String,
+    /// Runs before the copy gets the data. Since level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mask: Option<Mask>,
+    /// Once the mask has succeeded, the previews of the original get it too. Since level 9.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub masks_previews: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +63,8 @@ pub enum Purpose {
     Rehearsal(u64),
     /// Tries the original's backups. Since level 4.
     Drill,
+    /// A mask runs in it; see [`super::mask`]. Since level 9.
+    Masking,
 }
 
 /// Tells a member how far to replay the WAL in its new volume.
@@ -88,6 +97,8 @@ impl Source {
             problem: None,
             accepts_data_loss: false,
             store: String::new(),
+            mask: None,
+            masks_previews: false,
         }
     }
 }
@@ -112,9 +123,12 @@ impl Database {
 
     /// Describes a copy that has no data yet.
     pub fn copy_status(&self) -> Option<String> {
-        let Source { database, point, problem, .. } = self.pending_source()?;
+        let Source { database, point, problem, mask, .. } = self.pending_source()?;
         let verb = if matches!(point, Point::Fork { .. }) { "forked" } else { "restored" };
         Some(match problem {
+            None if mask.is_some() => {
+                format!("its data is being {verb} from {database}, and masked in {}", self.masking_copy())
+            }
             None => format!("its data is being {verb} from {database}"),
             Some(problem) => format!("its data could not be {verb} from {database}: {problem}"),
         })
@@ -173,7 +187,13 @@ impl ClusterState {
             return Err(Rejection::Conflict(format!("database {key} is not waiting for data")));
         };
 
-        (source.is_filled, source.problem) = (problem.is_none(), problem.map(str::to_owned));
+        source.is_filled = problem.is_none();
+        source.problem = problem.map(str::to_owned);
+
+        let original = AppKey { tenant: key.tenant.clone(), app: source.database.clone() };
+        if source.is_filled && source.masks_previews && self.database(&original).is_some() {
+            self.set_mask(fx, &original, MaskUse::Previews, source.mask.as_ref())?;
+        }
         self.put_database(fx, database);
         Ok(Reply::Done)
     }

@@ -80,11 +80,12 @@ impl ClusterState {
         keys.iter().filter_map(|key| self.database(key)).map(|database| &**database).collect()
     }
 
-    /// The copies of rehearsals and drills that are over.
+    /// The copies of rehearsals, drills and masks that are over.
     pub fn spent_forks(&self) -> Vec<&Database> {
         let is_spent = |database: &&Database| match database.source().map(|source| source.purpose) {
             Some(Purpose::Rehearsal(id)) => self.rehearsing().all(|deployment| deployment.id.0 != id),
             Some(Purpose::Drill) => self.now.since(database.created_at) > DRILL_TIME_MAX,
+            Some(Purpose::Masking) => !self.is_masking_copy_awaited(database),
             _ => false,
         };
         self.databases.values().map(|database| &**database).filter(is_spent).collect()
@@ -104,14 +105,14 @@ impl ClusterState {
     pub fn redirect_to_fork(&self, spec: &mut AppSpec, original: &Database, fork: &Database) {
         let replace_secret = |secret: &mut SecretRef| {
             let mut credentials = original.engine.credentials().iter();
-            let Some(credential) = credentials.find(|it| original.secret(**it) == secret.name) else {
-                return;
+            let name = match credentials.find(|it| original.secret(**it) == secret.name) {
+                Some(Credential::ReplicaUrl) => fork.secret(Credential::Url),
+                Some(credential) => fork.secret(*credential),
+                None => match original.own_database_with_secret(&secret.name) {
+                    Some(own) => fork.url_secret(Some(own)),
+                    None => return,
+                },
             };
-            let name = fork.secret(if *credential == Credential::ReplicaUrl {
-                Credential::Url
-            } else {
-                *credential
-            });
 
             let stored = self.secret(&SecretId { tenant: fork.key.tenant.clone(), name: name.clone() });
             *secret = SecretRef { name, version: stored.map_or(0, |stored| stored.newest()) };

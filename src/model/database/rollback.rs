@@ -1,7 +1,7 @@
 //! Gives an earlier release the app's present databases. Like domains, attachments belong to the app, and an
 //! earlier password no longer works. A rollback stores the result, and every container resolves it as it starts.
 
-use super::{APP_USER, Credential, Database};
+use super::{APP_USER, Database, ResolvedDatabase};
 use crate::app::config::{Config, Origin};
 use crate::app::network::Dependency;
 use crate::app::secret::{SecretId, SecretRef};
@@ -36,7 +36,7 @@ impl ClusterState {
     fn with_databases(
         &self,
         release: &Release,
-        present: BTreeMap<String, &Database>,
+        present: BTreeMap<String, ResolvedDatabase<'_>>,
         gives_temporary_login: bool,
     ) -> Option<AppSpec> {
         let app = &release.app;
@@ -55,16 +55,18 @@ impl ClusterState {
         }
 
         for (variable, database) in present.iter().filter(|(variable, _)| !is_overridden(variable)) {
-            let origin = Origin::Dependency(Dependency::local(database.key.app.clone()));
+            let origin = Origin::Dependency(Dependency::local(database.server.key.app.clone()));
             let config = spec.config.get_or_insert_with(|| config_of_manifest(old));
             config.origins.insert(variable.clone(), origin);
             spec.env.remove(variable);
-            let name = database.secret(Credential::Url);
+            let name = database.url_secret();
             let pinned = old.secrets.get(variable).filter(|pinned| pinned.name == name).cloned();
             spec.secrets.insert(variable.clone(), pinned.unwrap_or_else(|| SecretRef::newest(name)));
         }
-        spec.network.attached =
-            present.into_iter().map(|(variable, database)| (variable, database.key.app.clone())).collect();
+        spec.network.attached = present
+            .into_iter()
+            .map(|(variable, database)| (variable, database.server.key.app.clone()))
+            .collect();
 
         // `db password` gives apps a temporary role, and then drops it.
         for dependency in &old.network.depends_on {
@@ -99,7 +101,13 @@ impl ClusterState {
         }
 
         let mut attached = previous.spec.network.attached.iter();
-        let has_detached = attached.any(|(variable, name)| new.network.attached.get(variable) != Some(name));
+        let has_detached = attached.any(|(variable, name)| {
+            let server = self.database(&AppKey { tenant: previous.app.tenant.clone(), app: name.clone() });
+            new.network.attached.get(variable) != Some(name)
+                || server.is_some_and(|it| {
+                    it.own_database_in(&previous.spec, variable) != it.own_database_in(new, variable)
+                })
+        });
         let has_old_password = previous.spec.all_secrets().into_iter().any(|pinned| {
             let id = SecretId { tenant: previous.app.tenant.clone(), name: pinned.name.clone() };
             self.database_with_secret(&id).is_some_and(|database| database.key != previous.app)

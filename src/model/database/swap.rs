@@ -2,7 +2,7 @@
 //!
 //! | Stays with the name | Moves with the data |
 //! |---|---|
-//! | The address, passwords, attachments, logs and backups so far | The id, volumes, members, roles and settings |
+//! | The address, passwords, attachments, masks, logs and backups so far | The id, volumes, members, roles and settings |
 //!
 //! The new data must have the passwords of the name that it takes. The volumes move as in a rename, so nothing is copied.
 
@@ -95,8 +95,20 @@ impl ClusterState {
             self.volumes.insert(record.key.clone(), Arc::new(record));
         }
 
+        // A refresh may bring a new mask.
+        let mut masks = name.masks.clone();
+        if data.source().is_some_and(|source| source.mask.is_some()) && data.masks.refreshes.is_some() {
+            masks.refreshes.clone_from(&data.masks.refreshes);
+        }
+        let mut own = name.own.clone();
+        if !own.is_empty() || !data.own.is_empty() {
+            own.mark_outdated();
+        }
+
         let database = Database {
             key: name.key.clone(),
+            own,
+            masks,
             attachments: name.attachments.clone(),
             set_aside_from: name.set_aside_from.clone(),
             created_at: name.created_at,

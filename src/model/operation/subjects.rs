@@ -187,8 +187,14 @@ fn of_database_change(state: &ClusterState, key: &AppKey, change: &Change, steps
         | Change::Detach { .. }
         | Change::BeginMove { .. }
         | Change::Swap { .. }
+        | Change::AddOwn { .. }
+        | Change::RemoveOwn { .. }
+        | Change::SetMask { .. }
         | Change::Remove => false,
-        Change::SetRoles { .. } | Change::ReplaceMember { .. } | Change::Fill { .. } => true,
+        Change::SetRoles { .. }
+        | Change::ReplaceMember { .. }
+        | Change::Fill { .. }
+        | Change::ProvideOwn { .. } => true,
         // The end of a move, as opposed to a resize.
         Change::KeepPrimary { .. } => state.database(key).is_some_and(|database| database.is_moving()),
         // A new login is the only such change that a client requests.

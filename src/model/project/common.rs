@@ -73,7 +73,9 @@ impl Changed {
         // Assignments have the present attachments and passwords of databases.
         let mut tenants = BTreeSet::new();
         for (key, _) in differing(&old.databases, &new.databases) {
-            if old.database(key).map(|it| &it.attachments) != new.database(key).map(|it| &it.attachments) {
+            let before = old.database(key).map(|it| (&it.attachments, &it.own.attached));
+            let after = new.database(key).map(|it| (&it.attachments, &it.own.attached));
+            if before != after {
                 tenants.insert(&key.tenant);
             }
         }

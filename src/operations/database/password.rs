@@ -1,4 +1,4 @@
-//! Replaces the password of the app's role, and rolls its apps out.
+//! Replaces the password of the app's role and those of apps' own databases, and rolls the apps out.
 //!
 //! ```text
 //! add a temporary role ─► roll the apps to it ─► change the password ─► roll them back ─► drop the role
@@ -193,6 +193,10 @@ pub fn apps_with_login(state: &ClusterState, database: &Database) -> Vec<AppKey>
     let mut apps = BTreeSet::new();
     for credential in [Credential::Password, Credential::Url, Credential::ReplicaUrl] {
         apps.extend(state.apps_with_secret(&secret_id(database, credential)).into_keys());
+    }
+    for name in database.own.databases.keys() {
+        let id = SecretId { tenant: database.key.tenant.clone(), name: database.url_secret(Some(name)) };
+        apps.extend(state.apps_with_secret(&id).into_keys());
     }
     apps.into_iter().filter(|app| *app != database.key).collect()
 }

@@ -96,6 +96,12 @@ pub(crate) fn next(attempt: &mut Attempt, plan: DatabaseReplacement, step: Step)
 
 pub fn check_movable(state: &ClusterState, source: &Database) -> Result<(), Error> {
     let name = &source.key;
+    if !source.own.is_empty() || !source.masks.is_empty() {
+        return Err(Error::Conflict(format!(
+            "{name} has masks or apps' own databases, which belong to its name: use --keep-name"
+        )));
+    }
+
     let apps = Vec::from_iter(named_by(state, name).iter().map(|key| key.app.to_string())).join(", ");
     if apps.is_empty() {
         return Ok(());
@@ -262,7 +268,7 @@ fn moves(operation: &Operation, plan: &DatabaseReplacement) -> Vec<Action> {
     let mut actions = Vec::new();
     for (app, variable) in plan.attachments.clone() {
         actions.push(Change::Detach { app: app.clone() }.of(&source, Vec::new()));
-        actions.push(Change::Attach { app, variable }.of(&target, Vec::new()));
+        actions.push(Change::Attach { app, variable, own: None }.of(&target, Vec::new()));
     }
     actions
 }

@@ -125,6 +125,9 @@ fn create(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress,
     let restore = plan.restore.as_ref().ok_or_else(|| Error::Internal("the plan names no backup".into()))?;
     let source = database_of(attempt, &plan.source, &plan.source_id)?;
     let name = &plan.source;
+    for warning in &restore.warnings {
+        attempt.operation.note(warning);
+    }
     if restore.closes_first {
         if let Some(cause) = attempt.flush(&source)? {
             return Err(Error::Conflict(format!("{cause}; choose an earlier time with --at")));
@@ -133,9 +136,6 @@ fn create(attempt: &mut Attempt, plan: &DatabaseReplacement) -> Result<Progress,
     } else if matches!(restore.backup.point, Point::Fork { .. }) {
         attempt.announce(format!("restoring {name} from a copy of {}", restore.backup.database))?;
     } else {
-        for warning in &restore.warnings {
-            attempt.operation.note(warning);
-        }
         attempt.announce(format!("restoring {name} as of {}", format_time(restore.as_of_ms, "UTC")))?;
     }
 

@@ -4,6 +4,7 @@ use super::command::{steps_from_wire, steps_to_wire};
 use super::{Error, name, required};
 use crate::v1;
 use nodectl_model::command::Action;
+use nodectl_model::database::own::OwnName;
 use nodectl_model::database::{Change, Database, DatabaseUse};
 use nodectl_model::ids::{AppKey, AppName};
 
@@ -22,14 +23,23 @@ impl TryFrom<v1::DatabaseRecord> for Database {
 
 impl From<&DatabaseUse> for v1::DatabaseUse {
     fn from(entry: &DatabaseUse) -> Self {
-        Self { database: entry.database.to_string(), variable: entry.variable.clone() }
+        Self {
+            database: entry.database.to_string(),
+            variable: entry.variable.clone(),
+            own: entry.own.as_ref().map(ToString::to_string),
+        }
     }
 }
 
 impl TryFrom<v1::DatabaseUse> for DatabaseUse {
     type Error = Error;
     fn try_from(entry: v1::DatabaseUse) -> Result<Self, Error> {
-        Ok(Self { database: name(AppName::new(&entry.database), "database")?, variable: entry.variable })
+        let own = entry.own.as_deref().map(OwnName::new).transpose();
+        Ok(Self {
+            database: name(AppName::new(&entry.database), "database")?,
+            variable: entry.variable,
+            own: own.map_err(|problem| Error::unknown("own", problem))?,
+        })
     }
 }
 

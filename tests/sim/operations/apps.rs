@@ -42,7 +42,7 @@ impl Operations {
             let database =
                 Database::new(key(DATABASE), "first".into(), Engine::Postgres, 17, 1, Origin::Empty);
             self.create_database(cluster, &Proposer::User, &database, "first").unwrap();
-            let attach = Change::Attach { app: key(SHOP).app, variable: "DATABASE_URL".into() };
+            let attach = Change::Attach { app: key(SHOP).app, variable: "DATABASE_URL".into(), own: None };
             self.commit(cluster, &Proposer::User, attach.of(&database.key, Vec::new())).unwrap();
         }
         let action = deploy_manifest(cluster.state(), &key(name), image(0));

@@ -1,7 +1,7 @@
 //! The DatabaseArchives service, and the effects that `controller::archive` needs. A handler only records a
 //! fork or a restore; the leader's loop fills it.
 
-use super::{NewDatabase, database_name, find, newer};
+use super::{NewDatabase, database_name, find, mask, newer};
 use crate::public::backups::moment::check_not_future;
 use crate::public::dry_runs::{forecast, stored_work};
 use crate::{Api, Fault, auth, tenant};
@@ -9,17 +9,19 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use nodectl_base::background::Tasks;
 use nodectl_controller::archive::catalogue::{self, Choice, Survey, Uploaded};
-use nodectl_controller::archive::{self, Archiver, Databases};
+use nodectl_controller::archive::{self, Archiver, Databases, MaskError};
 use nodectl_controller::backups::{Access, Runner};
 use nodectl_controller::{EffectError, leader};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::database::mask::Mask;
 use nodectl_model::database::origin::{Point, Purpose, Source};
+use nodectl_model::database::own::OwnName;
 use nodectl_model::database::{Database, Engine, Origin};
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_proto::v1::{self, task_event::Event};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -62,10 +64,19 @@ impl v1::database_archives_server::DatabaseArchives for Api {
 
         let state = self.view(false).await?.state;
         let original = find(&state, &original.tenant, &request.name)?;
-        let fork = with_choices(new_fork(&state, original, new, Purpose::Kept)?, &request);
+        let mut fork = with_choices(new_fork(&state, original, new, Purpose::Kept)?, &request);
+        let mask_notes = mask::choose(&state, &mut fork, &request, None)?;
         let mut notes = self.create_database(fork).await?.notes;
         notes.retain(|note| note.starts_with("warning: "));
+        notes.extend(mask_notes);
         Ok(Response::new(v1::CopyDatabaseReply { as_of_ms: 0, notes }))
+    }
+
+    async fn set_mask(
+        &self,
+        request: Request<v1::SetDatabaseMaskRequest>,
+    ) -> Result<Response<v1::SetDatabaseMaskReply>, Status> {
+        Ok(Response::new(Box::pin(self.set_database_mask(request.into_inner())).await?))
     }
 
     async fn delete(
@@ -312,7 +323,19 @@ impl Api {
         forecast::add_effects([format!(
             "The new database {key} gets the data of {original} as of {moment}."
         )]);
-        let (new, mut reply) = self.plan_restore(&state, &original, key, &request).await?;
+        let (mut new, mut reply) = self.plan_restore(&state, &original, key, &request).await?;
+        reply.notes.extend(mask::choose(&state, &mut new, &request, None)?);
+        // Beside a running original, it mostly serves to copy some rows back.
+        let original = state.database(&original).filter(|original| state.primary_volume(original).is_some());
+        if let (None, Some(original)) = (new.members, original) {
+            new.members = Some(1);
+            if state.intended_members(original) > 1 {
+                let key = &new.key;
+                reply.notes.push(format!(
+                    "{key} has one member; `nodectl db resize {key} --members 3` adds failover"
+                ));
+            }
+        }
         reply.notes = [self.create_database(new).await?.notes, reply.notes].concat();
         Ok(reply)
     }
@@ -428,6 +451,18 @@ impl Databases for Api {
         Ok(self.fork_database(original, new, purpose).await?)
     }
 
+    async fn create_masking_copy(&self, database: &Database) -> Result<(), EffectError> {
+        Ok(self.create_copy_to_mask(database).await?)
+    }
+
+    async fn mask(&self, copy: &Database, mask: &Mask) -> Result<(), MaskError> {
+        self.run_mask(copy, mask).await
+    }
+
+    async fn provide_own(&self, server: &Database) -> Result<BTreeMap<OwnName, String>, EffectError> {
+        Ok(self.set_up_own_databases(server).await?)
+    }
+
     async fn discard(&self, key: &AppKey) -> Result<(), EffectError> {
         self.remove_database(key, true).await?;
         Ok(())
@@ -505,6 +540,7 @@ pub(crate) fn new_fork(
 
     let source =
         Source::new(name.app.clone(), Point::Fork { id: original.id.clone() }, original.major, purpose);
+    let mask = if purpose == Purpose::Preview { original.masks.previews.clone() } else { None };
     Ok(NewDatabase {
         key,
         engine: original.engine,
@@ -512,7 +548,7 @@ pub(crate) fn new_fork(
         image: None,
         memory_bytes: None,
         cpu_milli: None,
-        origin: Origin::Copy(Source { is_filled: is_empty, ..source }),
+        origin: Origin::Copy(Source { is_filled: is_empty, mask, ..source }),
         like: state.base_release(app).cloned(),
         predecessor: None,
     })

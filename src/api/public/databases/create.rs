@@ -1,7 +1,7 @@
 //! Creates a database: its record, its passwords and its app, in one command.
 
 use super::release::{self, EngineImage};
-use super::{database_name, parse_engine};
+use super::{database_name, own, parse_engine};
 use crate::public::workloads::rollout::refusals::capacity;
 use crate::{Api, Fault, StoreError, tenant};
 use futures_util::future::BoxFuture;
@@ -12,6 +12,8 @@ use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::cluster::features::LEVEL_9;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::manifest::Size;
+use nodectl_model::database::origin::Purpose;
+use nodectl_model::database::own::OwnDatabases;
 use nodectl_model::database::{Change, Credential, Database, Engine, Origin};
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
@@ -66,7 +68,7 @@ impl Api {
             loop {
                 let state = self.view(false).await?.state;
                 let members = new.check(&state)?;
-                let database = Database::new(
+                let mut database = Database::new(
                     new.key.clone(),
                     id.clone(),
                     new.engine,
@@ -74,7 +76,12 @@ impl Api {
                     members,
                     new.origin.clone(),
                 );
-                let database = Database { skipped_slots: new.skipped_slots(&state), ..database };
+                database.skipped_slots = new.skipped_slots(&state);
+                database.masks.refreshes = database.source().and_then(|source| source.mask.clone());
+                // A replacement gets those of the name that it takes.
+                if replaces.is_none() {
+                    database.own = new.own_databases(&state);
+                }
                 let mut action =
                     self.creation(&state, &database, &new, members, &image, replaces.as_deref())?;
                 let hint = "choose less with --memory, or see the free capacity in `nodectl node ls`";
@@ -149,6 +156,13 @@ impl Api {
             }
         }
 
+        for name in database.own.databases.keys() {
+            for action in self.own_url_steps(&after, database, name, &own::new_login(name.as_str()))? {
+                self.apply_to_copy(&mut after, action.clone())?;
+                steps.push(action);
+            }
+        }
+
         let original = new.like.as_ref().or(new.predecessor.as_ref()).map(|release| &*release.spec);
         let spec = image.spec(&after, database, new.size(), original)?;
         steps.push(image.deploy(&after, database, spec));
@@ -197,6 +211,17 @@ impl NewDatabase {
         self.engine.check_members(members)?;
         release::check_nodes(state, members)?;
         Ok(members)
+    }
+
+    /// A copy that apps can use has the own databases of its original, with new passwords.
+    fn own_databases(&self, state: &ClusterState) -> OwnDatabases {
+        let Origin::Copy(source) = &self.origin else { return OwnDatabases::default() };
+        match state.database(&AppKey { tenant: self.key.tenant.clone(), app: source.database.clone() }) {
+            Some(original) if !matches!(source.purpose, Purpose::Drill | Purpose::Masking) => {
+                OwnDatabases::of_copy(&original.own)
+            }
+            _ => OwnDatabases::default(),
+        }
     }
 
     fn can_replicate(&self, state: &ClusterState) -> bool {

@@ -7,11 +7,13 @@ use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::command::Action;
+use nodectl_model::database::own::OwnName;
 use nodectl_model::database::users::login::TEMPORARY_USER_PREFIX;
 use nodectl_model::database::{APP_USER, Change, Credential, Database, Engine};
 use nodectl_model::ids::AppKey;
 use nodectl_operations::database::password::{apps_with_login, secret_id};
 use nodectl_proto::v1;
+use std::collections::BTreeMap;
 
 impl Api {
     pub(crate) fn database_login(
@@ -76,6 +78,12 @@ impl Api {
         check_changeable(database)?;
         self.login_change(state, database, APP_USER, &"0".repeat(32))?;
 
+        if database.own.is_pending() || database.own.has_problem() {
+            return Err(Fault::Conflict(format!(
+                "not all databases in {key} are set up: see `nodectl db show {key}`"
+            )));
+        }
+
         // Such a supervisor sets the first password again whenever its member becomes the primary.
         if self.member_reports(state, database).await.values().any(|report| report.parameters.is_none()) {
             return Err(Fault::Conflict(format!(
@@ -92,8 +100,14 @@ impl Api {
         database: &Database,
         user: &str,
         password: &str,
+        own_logins: &BTreeMap<OwnName, v1::DatabaseLogin>,
     ) -> Result<(), Fault> {
-        self.store.propose(&self.by(), self.login_change(state, database, user, password)?).await?;
+        let mut after = state.clone();
+        let mut steps = self.login_steps(&mut after, database, user, password)?;
+        for (name, login) in own_logins {
+            steps.extend(self.own_url_steps(&after, database, name, login)?);
+        }
+        self.store.propose(&self.by(), Change::Steps.of(&database.key, steps)).await?;
         Ok(())
     }
 

@@ -19,7 +19,10 @@ impl Api {
         database: &Database,
     ) -> Result<Vec<Finding>, Fault> {
         let key = &database.key;
-        let password = self.database_login(state, database)?.password;
+        let mut passwords = vec![self.database_login(state, database)?.password];
+        for name in database.own.databases.keys() {
+            passwords.push(self.own_login(state, database, name)?.password);
+        }
         let attached = state.users_of_database(database).into_keys();
         let mut apps = BTreeSet::from_iter(attached.map(|app| AppKey { tenant: key.tenant.clone(), app }));
         apps.extend(apps_with_login(state, database));
@@ -28,7 +31,9 @@ impl Api {
         for app in apps.iter().filter_map(|app| state.app(app)).filter(|app| app.key.tenant == key.tenant) {
             let mut names = BTreeSet::new();
             for release in state.current_releases(app) {
-                names.extend(self.values_with(state, release, &password)?);
+                for password in &passwords {
+                    names.extend(self.values_with(state, release, password)?);
+                }
             }
             if names.is_empty() {
                 continue;

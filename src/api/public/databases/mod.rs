@@ -11,7 +11,10 @@ mod drill;
 mod image;
 pub(crate) mod login;
 pub(crate) mod login_copies;
+pub(crate) mod mask;
 mod newer;
+pub(crate) mod own;
+pub(crate) mod own_sql;
 mod release;
 mod restore_point;
 mod show;
@@ -23,7 +26,6 @@ pub(crate) use attach::check_rollback;
 pub(crate) use create::NewDatabase;
 
 use super::dry_runs::forecast;
-use super::workloads::storage::volume_warnings;
 use crate::{Api, Fault, auth, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_controller::store::holds;
@@ -117,9 +119,14 @@ impl v1::databases_server::Databases for Api {
         &self,
         request: Request<v1::GetDatabaseLoginRequest>,
     ) -> Result<Response<v1::DatabaseLogin>, Status> {
-        let (request, state) = (request.into_inner(), self.view(true).await?.state);
-        let database = find(&state, &tenant(&request.tenant)?, &request.name)?;
-        Ok(Response::new(self.database_login(&state, database)?))
+        let request = request.into_inner();
+        let (name, own) = own::split_name(&request.name)?;
+        let state = self.view(true).await?.state;
+        let database = find(&state, &tenant(&request.tenant)?, name)?;
+        Ok(Response::new(match &own {
+            Some(own) => self.own_login(&state, database, own)?,
+            None => self.database_login(&state, database)?,
+        }))
     }
 
     async fn set_login(
@@ -136,10 +143,15 @@ impl v1::databases_server::Databases for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
-        let database = find(&state, &tenant, &request.name)?.clone();
+        let (name, own) = own::split_name(&request.name)?;
+        let database = find(&state, &tenant, name)?.clone();
         let key = &database.key;
         if state.replaced_database(key).is_none() {
             auth::check_whole_tenant(&tenant)?;
+        }
+        if let Some(own) = &own {
+            let notes = Box::pin(self.remove_own_database(&state, &database, own, request.dry_run)).await?;
+            return Ok(Response::new(v1::DatabaseChangeReply { changed: true, notes, ..Default::default() }));
         }
         let status = self.database_status(&state, &database).await;
         forecast::add_effects([describe_removal(&state, &status)]);
@@ -156,11 +168,7 @@ impl v1::databases_server::Databases for Api {
             false
         };
 
-        let mut notes = match request.purge {
-            true => volume_warnings::purged(state.volumes_of(key)),
-            false => volume_warnings::deleted(&state, state.volumes_of(key), "volume"),
-        };
-        notes.extend(unsaved);
+        let notes = Vec::from_iter(removal_warning(&state, &database, request.purge, unsaved));
         Ok(Response::new(v1::DatabaseChangeReply { changed, deployment: 0, database: Some(status), notes }))
     }
 }
@@ -259,13 +267,36 @@ fn parse_engine(text: &str) -> Result<Engine, Fault> {
     }
 }
 
+/// One warning for the volumes of all members, which have the same data. `unsaved` tells what the backups lack.
+fn removal_warning(
+    state: &ClusterState,
+    database: &Database,
+    purge: bool,
+    unsaved: Option<String>,
+) -> Option<String> {
+    let key = &database.key;
+    if state.volumes_of(key).next().is_none() {
+        return unsaved;
+    }
+
+    let outcome = if purge || database.is_masking_copy() {
+        "is deleted for good"
+    } else if state.volumes_of(key).any(|record| state.can_trash(record)) {
+        "goes to the trash for a week, space permitting"
+    } else {
+        "is forgotten: it remains only on nodes that left the cluster"
+    };
+    let backups = unsaved.map(|problem| format!("; {problem}")).unwrap_or_default();
+    Some(format!("warning: the data of {key} {outcome}{backups}"))
+}
+
 /// `None` if the database is being removed already.
 fn removal(state: &ClusterState, key: &AppKey, purge: bool) -> Option<Action> {
     if state.app(key).is_some_and(|app| app.removing) {
         return None;
     }
 
-    let step = match purge {
+    let step = match purge || state.database(key).is_some_and(|database| database.is_masking_copy()) {
         true => Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::PurgeApp(key.clone()))),
         false => Action::RemoveApp { app: key.clone(), volumes: true },
     };

@@ -56,6 +56,11 @@ impl Api {
             let (mut summary, mut reason) = summarize(state, database, &members);
             let mut warnings: Vec<String> =
                 state.database_shortages(database).into_iter().map(Shortage::describe).collect();
+            for (name, own) in &database.own.databases {
+                warnings.extend(
+                    own.problem.iter().map(|problem| format!("{key}/{name} is not set up: {problem}")),
+                );
+            }
             if let Some(operation) = state.operation_on_app(key) {
                 if summary == "ready" && operation.is_advancing() && !holds::actor().is(&operation) {
                     summary = "updating";
@@ -70,6 +75,9 @@ impl Api {
                 name: key.to_string(),
                 may_change: auth::has_role(&key.tenant, Some(&key.app), rights::Role::Deployer),
                 set_aside_from: database.set_aside_from.as_ref().map(ToString::to_string).unwrap_or_default(),
+                own_databases: database.own.databases.keys().map(ToString::to_string).collect(),
+                masks_refreshes: database.masks.refreshes.is_some(),
+                masks_previews: database.masks.previews.is_some(),
                 engine: engine.to_string(),
                 version,
                 image: release.map(|release| release.image_name.clone()).unwrap_or_default(),
@@ -164,9 +172,12 @@ fn summarize(
     if app.stopped {
         ("stopped", format!("`nodectl app start {key}` starts it"))
     } else if let Some(status) = database.copy_status() {
-        match database.pending_source().is_some_and(|source| source.problem.is_some()) {
-            true => ("failed", format!("{status}; it is tried again until `nodectl db rm {key}`")),
-            false => ("creating", status),
+        match database.pending_source().filter(|source| source.problem.is_some()) {
+            Some(source) if source.mask.is_some() => {
+                ("failed", format!("{status}; it has no data, so remove it with `nodectl db rm {key}`"))
+            }
+            Some(_) => ("failed", format!("{status}; it is tried again until `nodectl db rm {key}`")),
+            None => ("creating", status),
         }
     } else if app.target.is_none() {
         let cause = last_failure(state, key).unwrap_or_default();
@@ -183,6 +194,8 @@ fn summarize(
         ("updating", if problems.is_empty() { "its settings are changing".to_owned() } else { problems })
     } else if !serves {
         ("unavailable", problems)
+    } else if database.own.is_pending() {
+        ("updating", "its apps' own databases are being set up".to_owned())
     } else if !problems.is_empty() {
         ("degraded", problems)
     } else {
@@ -239,15 +252,29 @@ fn named_by(state: &ClusterState, key: &AppKey) -> Vec<String> {
 }
 
 fn attachments(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseAttachment> {
-    let users = state.users_of_database(database).into_iter();
-    users
-        .filter(|(app, _)| auth::sees_app(&AppKey { tenant: database.key.tenant.clone(), app: app.clone() }))
-        .map(|(app, variable)| v1::DatabaseAttachment {
-            app: app.to_string(),
+    let mut attachments = Vec::new();
+    for (name, variable) in state.users_of_database(database) {
+        let key = AppKey { tenant: database.key.tenant.clone(), app: name };
+        if !auth::sees_app(&key) {
+            continue;
+        }
+
+        let is_explicit = database.attachments.contains_key(&key.app);
+        let own = if is_explicit {
+            database.own.attached.get(&key.app)
+        } else {
+            let release = state.app(&key).and_then(|app| state.base_release(app));
+            release.and_then(|release| database.own_database_in(&release.spec, &variable))
+        };
+        let own_database = own.map(ToString::to_string).unwrap_or_default();
+        attachments.push(v1::DatabaseAttachment {
+            app: key.app.to_string(),
             variable,
-            is_explicit: database.attachments.contains_key(&app),
-        })
-        .collect()
+            is_explicit,
+            own_database,
+        });
+    }
+    attachments
 }
 
 fn backups(state: &ClusterState, database: &Database, now_ms: u64) -> v1::DatabaseBackupSummary {

@@ -147,6 +147,7 @@ impl Api {
             }
             What::Pending(true)
         } else {
+            self.create_own_databases(key, &spec).await?;
             if image != base.image {
                 reply.notes.extend(self.prefetch_for_rollout(&state, key, &image, &spec).await?);
             }

@@ -1,8 +1,8 @@
 //! The effects of operations on databases and their apps.
 
-use super::database_password::read_login;
-use crate::public::databases::NewDatabase;
+use super::database_password::{read_login, read_own_logins};
 use crate::public::databases::sql::Session;
+use crate::public::databases::{NewDatabase, own_sql};
 use crate::public::workloads::rollout::redeploy::Roll;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
@@ -70,7 +70,8 @@ pub(super) async fn perform(
         }
         DatabaseEffect::StoreLogin(which) => {
             let login = read_login(api, state, operation, which)?;
-            api.store_database_login(state, &database, &login.user, &login.password).await?;
+            let own = read_own_logins(api, state, operation, which)?;
+            api.store_database_login(state, &database, &login.user, &login.password, &own).await?;
         }
     }
     Ok(Reply::Done)
@@ -115,14 +116,30 @@ async fn run_sql(
         Sql::ListSubscriptions => (MAINTENANCE, admin::SUBSCRIPTIONS.to_owned()),
         Sql::Close(databases) => (MAINTENANCE, admin::close(&databases)),
         Sql::Open(databases) => (MAINTENANCE, admin::open(&databases)),
-        Sql::DropRoles(roles) => (APP_DATABASE, admin::drop_roles(&prefix_of(roles)?)),
+        Sql::DropRoles(roles) => {
+            let prefix = prefix_of(roles)?;
+            for (name, _) in
+                server.own.databases.iter().filter(|(_, own)| own.was_provided && own.problem.is_none())
+            {
+                session.script(name.as_str(), &own_sql::take_objects(name, &prefix)).await?;
+            }
+            (APP_DATABASE, admin::drop_roles(&prefix))
+        }
         Sql::CreateTemporaryRole => {
             let temporary = read_login(api, state, operation, Login::Temporary)?;
-            (APP_DATABASE, admin::create_temporary_role(&temporary.user, &temporary.password))
+            let mut script = admin::create_temporary_role(&temporary.user, &temporary.password);
+            for (name, login) in read_own_logins(api, state, operation, Login::Temporary)? {
+                script += &own_sql::create_temporary_role(&name, &login.user, &login.password);
+            }
+            (APP_DATABASE, script)
         }
         Sql::SetNewPassword => {
             let new = read_login(api, state, operation, Login::New)?;
-            (APP_DATABASE, format!("{} SELECT now();", login::apply(APP_USER, &new.password)))
+            let mut script = login::apply(APP_USER, &new.password);
+            for (name, login) in read_own_logins(api, state, operation, Login::New)? {
+                script += &own_sql::change_password(&name, &login.password);
+            }
+            (APP_DATABASE, format!("{script} SELECT now();"))
         }
         Sql::CopyRoles { to } => {
             let roles = session.output(admin::dump_roles_command(), String::new()).await?;

@@ -10,6 +10,7 @@ use crate::public::workloads::rollout::rules;
 use crate::{Api, Fault, tenant};
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
+use nodectl_model::database::own::OwnName;
 use nodectl_model::database::users::login::TEMPORARY_USER_PREFIX;
 use nodectl_model::database::{APP_USER, Database};
 use nodectl_model::finding::Finding;
@@ -18,6 +19,7 @@ use nodectl_operations::database::password::apps_with_login;
 use nodectl_operations::effect;
 use nodectl_proto::v1;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use tonic::Status;
 use zeroize::Zeroizing;
 
@@ -27,6 +29,28 @@ struct Logins {
     previous: Login,
     temporary: Login,
     new: Login,
+    /// Those of the apps' own databases.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    own: BTreeMap<OwnName, Logins>,
+}
+
+impl Logins {
+    fn generate(previous: v1::DatabaseLogin, temporary_user: String, user: String) -> Self {
+        Self {
+            previous: Login { user: previous.user, password: previous.password },
+            temporary: Login::generate(temporary_user),
+            new: Login::generate(user),
+            own: BTreeMap::new(),
+        }
+    }
+
+    fn into_login(self, which: effect::Login) -> Login {
+        match which {
+            effect::Login::Previous => self.previous,
+            effect::Login::Temporary => self.temporary,
+            effect::Login::New => self.new,
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -90,15 +114,17 @@ impl Api {
         check_size(state, &plan, apps_with_login(state, database).len())?;
         Session::await_primary(self, database).await?;
 
-        let v1::DatabaseLogin { user, password } = self.database_login(state, database)?;
-        let logins = Logins {
-            previous: Login { user, password },
-            temporary: Login::generate(format!(
-                "{TEMPORARY_USER_PREFIX}{}",
-                hex::encode(clock::random_bytes::<4>())
-            )),
-            new: Login::generate(APP_USER.to_owned()),
-        };
+        let temporary_user = format!("{TEMPORARY_USER_PREFIX}{}", hex::encode(clock::random_bytes::<4>()));
+        let previous = self.database_login(state, database)?;
+        let mut logins = Logins::generate(previous, temporary_user.clone(), APP_USER.to_owned());
+        for name in database.own.databases.keys() {
+            // The steps find all temporary roles of this change by their prefix.
+            let previous = self.own_login(state, database, name)?;
+            logins.own.insert(
+                name.clone(),
+                Logins::generate(previous, format!("{temporary_user}_{name}"), name.to_string()),
+            );
+        }
         let input = Zeroizing::new(serde_json::to_vec(&logins).expect("logins have a JSON form"));
         self.start_operation(Some(&database.key.tenant), plan, &input).await
     }
@@ -119,11 +145,25 @@ pub(super) fn read_login(
     operation: &Operation,
     which: effect::Login,
 ) -> Result<Login, Fault> {
-    let logins: Logins = serde_json::from_slice(&api.operation_input(state, operation)?)
-        .map_err(|_| Fault::Internal("the operation's logins are unreadable".into()))?;
-    Ok(match which {
-        effect::Login::Previous => logins.previous,
-        effect::Login::Temporary => logins.temporary,
-        effect::Login::New => logins.new,
-    })
+    Ok(read_logins(api, state, operation)?.into_login(which))
+}
+
+/// As [`read_login`], for each of the apps' own databases.
+pub(super) fn read_own_logins(
+    api: &Api,
+    state: &ClusterState,
+    operation: &Operation,
+    which: effect::Login,
+) -> Result<BTreeMap<OwnName, v1::DatabaseLogin>, Fault> {
+    let mut chosen = BTreeMap::new();
+    for (name, logins) in read_logins(api, state, operation)?.own {
+        let Login { user, password } = logins.into_login(which);
+        chosen.insert(name, v1::DatabaseLogin { user, password });
+    }
+    Ok(chosen)
+}
+
+fn read_logins(api: &Api, state: &ClusterState, operation: &Operation) -> Result<Logins, Fault> {
+    serde_json::from_slice(&api.operation_input(state, operation)?)
+        .map_err(|_| Fault::Internal("the operation's logins are unreadable".into()))
 }

@@ -1,12 +1,13 @@
 //! Starts the restore of a database under its own name. `operations::database::restore` has its steps.
 
 use crate::public::databases::archives::{new_fork, with_choices};
-use crate::public::databases::{database_name, find};
+use crate::public::databases::{database_name, find, mask, own};
 use crate::public::dry_runs::forecast;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_base::clock;
 use nodectl_controller::store::holds;
 use nodectl_model::ClusterState;
+use nodectl_model::database::mask::Mask;
 use nodectl_model::database::origin::{Point, Purpose};
 use nodectl_model::database::{Database, Origin};
 use nodectl_model::ids::AppKey;
@@ -56,7 +57,7 @@ impl Api {
         let requested = if request.replaces_new { "" } else { request.new_name.as_str() };
         let previous = swap::previous_name(&state, &database.key, requested).map_err(Fault::from)?;
         let target = AppKey { tenant: tenant.clone(), app: previous.clone() };
-        let (new, reply) = match forked {
+        let (mut new, mut reply) = match forked {
             Some(running) => {
                 let fork = new_fork(&state, running, target, Purpose::Kept)?;
                 let reply = v1::CopyDatabaseReply { as_of_ms: self.store.now().unix_ms, notes: Vec::new() };
@@ -64,6 +65,7 @@ impl Api {
             }
             None => self.plan_restore(&state, &original, target, &request).await?,
         };
+        let mask_notes = mask::choose(&state, &mut new, &request, Some(&**database))?;
         let Origin::Copy(backup) = new.origin else {
             return Err(Fault::Internal("the restore has no source".into()).into());
         };
@@ -73,6 +75,8 @@ impl Api {
             && backup.store.is_empty()
             && reply.notes.is_empty()
             && state.primary_volume(database).is_some();
+        reply.notes.extend(own::restore_warnings(&state, database));
+        reply.notes.extend(mask_notes);
         forecast::add_warnings(reply.notes.clone());
         let restore = DatabaseRestore {
             backup,
@@ -96,9 +100,10 @@ impl Api {
     }
 }
 
-/// The first backups of a fork have its original's data, before anyone could remove the private parts.
+/// Without a mask, the first backups of a fork have its original's data, before anyone could remove the private parts.
 fn check_may_read_source(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
-    let Some(source) = state.database(key).and_then(|database| database.source()) else { return Ok(()) };
+    let source = state.database(key).and_then(|database| database.source());
+    let Some(source) = source.filter(|source| source.mask.is_none()) else { return Ok(()) };
     auth::check_app(&AppKey { tenant: key.tenant.clone(), app: source.database.clone() }).map_err(|fault| {
         Fault::Denied(format!("database {key} began as a copy of {}, so {fault}", source.database))
     })
@@ -146,6 +151,7 @@ fn repeats(active: &Plan, request: &v1::CopyDatabaseRequest) -> bool {
     let is_own_store = store.is_empty() || store.starts_with(nodectl_model::backup::earlier::SOURCE_PREFIX);
     source.as_str() == replaced_name(request)
         && restore.backup.database.as_str() == request.name
+        && request.mask.as_deref().is_none_or(|sql| Mask::new(sql).ok() == restore.backup.mask)
         && is_own_store == request.source.is_empty()
         && match restore.backup.point {
             Point::Archive { at_us, .. } => at_us == request.at_us,

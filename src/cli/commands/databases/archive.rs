@@ -1,7 +1,7 @@
 //! `db backups`, `db restore` and `db fork`.
 
 use super::status::DatabaseView;
-use super::{fetch_one, operation, parse_name, wait};
+use super::{fetch_one, mask, operation, parse_name, wait};
 use crate::client::{Channel, Client, request_within};
 use crate::commands::backups::store::SourceArguments;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
@@ -20,6 +20,7 @@ use nodectl_proto::v1::{
 };
 use serde::Serialize;
 use serde_json::{Value, json};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 #[derive(Args, Debug)]
@@ -79,7 +80,7 @@ pub struct ForkArguments {
 
 #[derive(Args, Debug)]
 struct CopyArguments {
-    /// 1, or 3 for failover [default: 1 for a fork; 3 for a restore if there are three nodes]
+    /// 1, or 3 for failover [default: 1 for a copy beside a running original]
     #[arg(long, value_name = "N")]
     members: Option<u32>,
     /// An image of the same major version [default: the original's]
@@ -91,6 +92,9 @@ struct CopyArguments {
     /// CPU reserved for each member [default: the original's]
     #[arg(long, value_name = "CORES", value_parser = parse_cpu_milli)]
     cpu: Option<u64>,
+    /// Run this SQL on the data before the copy gets it, and again at each refresh
+    #[arg(long, value_name = "FILE")]
+    mask: Option<PathBuf>,
     /// Return once the copy has started
     #[arg(long)]
     detach: bool,
@@ -115,7 +119,7 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
         at_us: at.map(|at| at.us).filter(|at| *at != u64::MAX),
         accept_data_loss,
         source: store.open(client).await?,
-        ..copy.request(&original, &new)
+        ..copy.request(client, &original, &new).await?
     };
     if keep_name {
         let message = match new == original {
@@ -148,15 +152,23 @@ async fn replace_data(out: &Out, client: &Client, message: CopyDatabaseRequest) 
 
 pub async fn fork(args: ForkArguments, client: &Client) -> anyhow::Result<ExitCode> {
     let ForkArguments { name, new, copy } = args;
-    let reply = service(client).await?.fork(request_within(copy.request(&name, &new), DEPLOY_WITHIN)).await;
+    let message = copy.request(client, &name, &new).await?;
+    let reply = service(client).await?.fork(request_within(message, DEPLOY_WITHIN)).await;
     let reply = reply.map_err(from_status)?.into_inner();
 
     follow(&copy, client, &new, &format!("forking {name} into {new}"), reply).await
 }
 
 impl CopyArguments {
-    fn request(&self, original: &str, new: &str) -> CopyDatabaseRequest {
-        CopyDatabaseRequest {
+    async fn request(
+        &self,
+        client: &Client,
+        original: &str,
+        new: &str,
+    ) -> anyhow::Result<CopyDatabaseRequest> {
+        let mask = mask::read_for_copy(client, original, self.mask.as_deref()).await?;
+        Ok(CopyDatabaseRequest {
+            mask,
             name: original.to_owned(),
             new_name: new.to_owned(),
             members: self.members,
@@ -164,7 +176,7 @@ impl CopyArguments {
             cpu_milli: self.cpu,
             image: self.image.clone().unwrap_or_default(),
             ..Default::default()
-        }
+        })
     }
 }
 

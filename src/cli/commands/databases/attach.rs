@@ -1,6 +1,6 @@
 //! `db attach` and `db detach`.
 
-use super::{parse_name, service};
+use super::{parse_full_name, service};
 use crate::client::{Client, request};
 use crate::commands::deployments::redeploy::{self, RollArguments, RolledView};
 use crate::failure::from_status;
@@ -25,8 +25,8 @@ pub struct AttachArguments {
 
 #[derive(Args, Debug)]
 pub struct DetachArguments {
-    /// The database
-    #[arg(value_parser = parse_name)]
+    /// The database, or SERVER/NAME for an app's own database
+    #[arg(value_parser = parse_full_name)]
     name: String,
     /// App name [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]

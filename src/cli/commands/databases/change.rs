@@ -1,7 +1,7 @@
 //! `db add`, `db resize`, `db upgrade` and `db rm`.
 
 use super::status::DatabaseView;
-use super::{parse_name, service, wait};
+use super::{parse_full_name, parse_name, service, wait};
 use crate::client::{Client, request_within};
 use crate::commands::apps::app::until_gone;
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
@@ -100,8 +100,8 @@ pub struct UpgradeArguments {
 
 #[derive(Args, Debug)]
 pub struct RemoveArguments {
-    /// The database
-    #[arg(value_parser = parse_name)]
+    /// The database, or SERVER/NAME for an app's own database
+    #[arg(value_parser = parse_full_name)]
     name: String,
     /// Delete its volumes at once instead of keeping them in the trash for a week
     #[arg(long)]
@@ -286,7 +286,8 @@ pub async fn remove(args: RemoveArguments, client: &Client) -> anyhow::Result<Ex
     let reply = service(client).await?.remove(consent.attach(request_within(message, DEPLOY_WITHIN))).await;
     let reply = reply.map_err(from_status)?.into_inner();
     consent.warn_of_others(&reply.notes);
-    if !args.follow.detach {
+    // An app's own database is gone at once, and has no status.
+    if !args.follow.detach && !name.contains('/') {
         until_gone(name, client, &ProgressBar::hidden()).await?;
     }
 

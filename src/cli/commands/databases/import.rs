@@ -3,9 +3,9 @@
 //! A dump may create extensions that need a superuser, yet the app's role must own its tables. It is therefore
 //! loaded by a temporary superuser, whose objects then pass to the app's role.
 
-use super::session::{CHUNK_BYTES, Primary, postgres_command};
+use super::session::{CHUNK_BYTES, Primary};
 use super::sql_filter::{SEVERAL_DATABASES, SqlFilter};
-use super::{import_swap, import_undo, parse_name, prerequisites};
+use super::{import_swap, import_undo, parse_full_name, prerequisites};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::output::{Out, OutputArguments, units};
@@ -13,7 +13,7 @@ use anyhow::Context;
 use clap::Args;
 use flate2::read::MultiGzDecoder;
 use nodectl_model::database::admin::IMPORT;
-use nodectl_model::database::{APP_USER, Engine, SUPERUSER};
+use nodectl_model::database::{APP_USER, Engine, SUPERUSER, own};
 use nodectl_proto::v1::ExecInput;
 use nodectl_proto::v1::exec_input::Input;
 use std::io::{self, BufRead, BufReader, BufWriter, Cursor, IsTerminal, Read, Write};
@@ -35,8 +35,8 @@ const KEEP_SCHEMAS: &str = r#"while IFS= read -r line; do case $line in
 
 #[derive(Args, Debug)]
 pub struct ImportArguments {
-    /// The database
-    #[arg(value_parser = parse_name)]
+    /// The database, or SERVER/NAME for an app's own database
+    #[arg(value_parser = parse_full_name)]
     name: String,
     /// The dump [default: standard input]
     file: Option<PathBuf>,
@@ -92,12 +92,14 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
         Some(time) => format!("importing data as of {time}, in the time zone of pg_dump"),
         None => "the dump does not say when it was made".to_owned(),
     });
-    let swap_arguments = import_swap::without_clean(&args.arguments).filter(|_| !args.no_backup);
+    // A swap would interrupt the other apps on the server.
+    let may_swap = !args.no_backup && primary.own.is_none();
+    let swap_arguments = if may_swap { import_swap::without_clean(&args.arguments) } else { None };
     if swap_arguments.is_none() && dump.head.starts_with(SEVERAL_DATABASES.as_bytes()) {
         return Err(Failure::new(
             "this dump has several databases, which can only replace those of the server",
         )
-        .hint(format!("nodectl db import {name} FILE -- --clean"))
+        .hint(format!("nodectl db import {} FILE -- --clean", super::server_of(name)))
         .into());
     }
 
@@ -125,11 +127,12 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
         let bytes = sent.map(|sent| sent.bytes);
         return out.json(&serde_json::json!({ "name": name, "bytes": bytes, "as_of": as_of, "undo": undo, "previous": previous }));
     }
+    let owner = primary.user();
     if format != Format::Plain {
-        out.note(format!("left out the dump's owners and grants; {APP_USER} owns everything"));
+        out.note(format!("left out the dump's owners and grants; {owner} owns everything"));
     } else if omitted > 0 {
         out.note(format!(
-            "left out {omitted} statements on owners, grants and databases; {APP_USER} owns everything"
+            "left out {omitted} statements on owners, grants and databases; {owner} owns everything"
         ));
     }
     let size = sent.map_or("the dump".to_owned(), |sent| units::bytes(sent.bytes));
@@ -153,7 +156,7 @@ async fn load(
 ) -> anyhow::Result<Option<Sent>> {
     let format = dump.format;
     let role = format!("{IMPORT}_{:08x}", nodectl_base::clock::random_u64() >> 32);
-    let command = command(format, &role, arguments);
+    let command = command(primary, format, &role, arguments);
 
     let (done, mut outcome) = oneshot::channel();
     let feed = move |sender: mpsc::Sender<ExecInput>| {
@@ -246,8 +249,8 @@ fn format_of(head: &[u8]) -> Result<Format, String> {
 }
 
 /// A shell script that creates the temporary role, runs the loader with `arguments`, and removes the role.
-fn command(format: Format, role: &str, arguments: Vec<String>) -> Vec<String> {
-    let psql = postgres_command("psql -X -q -v ON_ERROR_STOP=1", SUPERUSER).join(" ");
+fn command(primary: &Primary, format: Format, role: &str, arguments: Vec<String>) -> Vec<String> {
+    let psql = primary.command("psql -X -q -v ON_ERROR_STOP=1", SUPERUSER).join(" ");
     let session = format!("PGOPTIONS='-c role={role}' {psql}");
     // Either way, psql's input ends with COMMIT only if the dump is complete.
     let load = if format == Format::Plain {
@@ -273,7 +276,7 @@ fn command(format: Format, role: &str, arguments: Vec<String>) -> Vec<String> {
     ["sh".to_owned(), "-c".to_owned(), script, "import".to_owned()].into_iter().chain(arguments).collect()
 }
 
-/// The SQL that gives the objects of `role` in the current database to the app's role.
+/// The SQL that gives the objects of `role` in the current database to the app's role, or to that database's own.
 fn hand_over(role: &str) -> String {
     // Only a superuser may own event triggers and foreign data wrappers.
     format!(
@@ -281,8 +284,11 @@ fn hand_over(role: &str) -> String {
          SELECT $q$EVENT TRIGGER $q$ || quote_ident(evtname) FROM pg_event_trigger WHERE evtowner = to_regrole($q${role}$q$) \
          UNION SELECT $q$FOREIGN DATA WRAPPER $q$ || quote_ident(fdwname) FROM pg_foreign_data_wrapper \
          WHERE fdwowner = to_regrole($q${role}$q$) \
-         LOOP EXECUTE format($q$ALTER %s OWNER TO {SUPERUSER}$q$, object); END LOOP; END $$; \
-         REASSIGN OWNED BY {role} TO {APP_USER}; DROP OWNED BY {role}"
+         LOOP EXECUTE format($q$ALTER %s OWNER TO {SUPERUSER}$q$, object); END LOOP; \
+         EXECUTE format($q$REASSIGN OWNED BY {role} TO %I$q$, \
+         CASE WHEN current_database() IN ({}) THEN current_database() ELSE $q${APP_USER}$q$ END); END $$; \
+         DROP OWNED BY {role}",
+        own::roles()
     )
 }
 

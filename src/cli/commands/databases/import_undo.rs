@@ -1,14 +1,14 @@
 //! Secures the data that `db import` may replace, and reads the moment that a dump returns to.
 
-use super::archive;
-use super::session::{Primary, postgres_command};
+use super::session::Primary;
+use super::{archive, server_of};
 use crate::client::{Client, request_within};
 use crate::commands::deployments::deploy::DEPLOY_WITHIN;
 use crate::failure::{Failure, from_status};
 use crate::output::partial_file::PartialFile;
 use crate::output::{Out, plain, units};
+use nodectl_model::database::SUPERUSER;
 use nodectl_model::database::admin::IMPORT;
-use nodectl_model::database::{APP_DATABASE, SUPERUSER};
 use nodectl_proto::v1::ListDatabaseArchivesRequest;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -28,10 +28,19 @@ pub(super) async fn prepare(
     name: &str,
     replaces: bool,
 ) -> anyhow::Result<Option<String>> {
-    if primary.script(client, APP_DATABASE, HAS_TABLES).await? != "t" {
+    if primary.script(client, primary.database(), HAS_TABLES).await? != "t" {
         return Ok(None);
     }
-    let cause = match flush_backups(client, name).await {
+    let server = server_of(name);
+    let cause = match flush_backups(client, server).await {
+        // A restore in place would affect the server's other apps.
+        Ok(until_ms) if primary.own.is_some() => {
+            return Ok(Some(format!(
+                "nodectl db restore {server} --at {} --name rescue, and copy rescue/{} back",
+                units::rfc3339(until_ms),
+                primary.database()
+            )));
+        }
         Ok(until_ms) => {
             let time = units::rfc3339(until_ms);
             out.note(format!("the backups of {name} keep its newer data, as of {time}"));
@@ -41,7 +50,8 @@ pub(super) async fn prepare(
         Err(cause) => cause,
     };
 
-    let file = format!("{name}-before-import-{}.dump", nodectl_base::clock::now().unix_ms);
+    let file =
+        format!("{}-before-import-{}.dump", name.replace('/', "-"), nodectl_base::clock::now().unix_ms);
     let directories = dump_directories(|variable| env::var_os(variable).map(PathBuf::from));
     let (path, partial) = match create_dump(&directories, &file) {
         Ok(created) => created,
@@ -111,7 +121,7 @@ async fn flush_backups(client: &Client, name: &str) -> anyhow::Result<u64> {
 async fn save(client: &Client, primary: &Primary, mut partial: PartialFile) -> anyhow::Result<()> {
     // Marked as part of the import, so that an operation which would refuse that refuses this already.
     let mut command = vec!["env".to_owned(), format!("PGAPPNAME={IMPORT}")];
-    command.extend(postgres_command("pg_dump", SUPERUSER));
+    command.extend(primary.command("pg_dump", SUPERUSER));
     command.push("--format=custom".to_owned());
     let status = primary.run(client, command, drop, &mut partial.file).await?;
     anyhow::ensure!(status == 0, "pg_dump ended with exit status {status}");

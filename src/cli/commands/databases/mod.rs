@@ -8,6 +8,7 @@ mod dump_all;
 mod import;
 mod import_swap;
 mod import_undo;
+mod mask;
 mod operation;
 mod password;
 mod prerequisites;
@@ -25,6 +26,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::ReadArguments;
 use crate::target::parse_app;
 use clap::Subcommand;
+use nodectl_model::database::own::OwnName;
 use nodectl_proto::v1::databases_client::DatabasesClient;
 use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest};
 use std::process::ExitCode;
@@ -45,8 +47,9 @@ pub enum Verb {
     /// Give an app the database's URL, and roll the app out
     #[command(
         long_about = "Give an app the database's URL, as DATABASE_URL or REDIS_URL, and roll the app out. Its \
-         release command, jobs and `nodectl run` get it too. The app need not be deployed yet.",
-        after_help = "Examples:\n  nodectl db attach main -a shop\n  nodectl db attach stats -a shop --as STATS_URL"
+         release command, jobs and `nodectl run` get it too. The app need not be deployed yet. With SERVER/NAME, \
+         the app gets a database and a user of its own on that Postgres server.",
+        after_help = "Examples:\n  nodectl db attach main -a shop\n  nodectl db attach main/blog -a blog\n  nodectl db attach stats -a shop --as STATS_URL"
     )]
     Attach(attach::AttachArguments),
     /// Take the database's URL from an app, and roll the app out
@@ -102,8 +105,14 @@ pub enum Verb {
     )]
     Restore(archive::RestoreArguments),
     /// Make a writable copy of a running Postgres database
-    #[command(after_help = "Example:\n  nodectl db fork main staging")]
+    #[command(
+        after_help = "Examples:\n  nodectl db fork main copy\n  nodectl db fork main staging --mask mask.sql"
+    )]
     Fork(archive::ForkArguments),
+    /// Replace or remove the SQL that masks a database's refreshes, or its previews' copies
+    #[command(after_help = "Examples:\n  nodectl db mask main mask.sql --for previews\n  \
+        nodectl db mask staging mask.sql --for refreshes\n  nodectl db mask main --for previews --rm")]
+    Mask(mask::MaskArguments),
     /// Change a database's memory, CPU or members
     #[command(
         after_help = "Examples:\n  nodectl db resize main --memory 4GB\n  nodectl db resize main --members 3"
@@ -152,6 +161,7 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Backups(args) => archive::backups(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Restore(args) => archive::restore(args, &client).await,
         Verb::Fork(args) => archive::fork(args, &client).await,
+        Verb::Mask(args) => mask::run(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Resize(args) => change::resize(args, &client).await,
         Verb::Set(args) => settings::run(args, &client).await,
         Verb::Upgrade(args) => change::upgrade(args, &client).await,
@@ -163,7 +173,22 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
 
 /// Reads a database's name.
 pub(crate) fn parse_name(text: &str) -> Result<String, String> {
+    if let Some((server, _)) = text.split_once('/') {
+        return Err(format!("this command is for a whole server and all its databases: name only {server}"));
+    }
     parse_app(text).map_err(|problem| problem.replacen("the app name", "the database name", 1))
+}
+
+/// Reads a database's name, or that of an app's own database on it, such as `main/blog`.
+fn parse_full_name(text: &str) -> Result<String, String> {
+    let (server, own) = OwnName::split(text)?;
+    let server = parse_name(server)?;
+    Ok(own.map(|own| format!("{server}/{own}")).unwrap_or(server))
+}
+
+/// The `main` of `main/blog`.
+fn server_of(name: &str) -> &str {
+    name.split_once('/').map_or(name, |(server, _)| server)
 }
 
 async fn service(client: &Client) -> anyhow::Result<DatabasesClient<Channel>> {

@@ -2,8 +2,8 @@
 //!
 //! Each result is SQL in one line, which runs in the import's transaction and tells the user in warnings.
 
-use nodectl_model::database::APP_DATABASE;
-
+/// An expression for the start of a statement about the database that the dump is loaded into.
+const ALTER_THIS_DATABASE: &str = "pg_catalog.format('ALTER DATABASE %I', pg_catalog.current_database())";
 /// Heroku and Supabase keep extensions in these schemas, and have them in every `search_path`.
 const EXTENSION_SCHEMAS: [&str; 2] = ["heroku_ext", "extensions"];
 const PSEUDO_ROLES: [&str; 4] = ["PUBLIC", "CURRENT_ROLE", "CURRENT_USER", "SESSION_USER"];
@@ -33,8 +33,8 @@ pub(super) fn setting(statement: &str) -> Option<String> {
         ["ALTER", "DATABASE", database, "SET", name, ..] => {
             let change = statement.split_once(&format!("DATABASE {database} SET "))?.1;
             Some(block(&format!(
-                "EXECUTE {}; EXCEPTION WHEN OTHERS THEN RAISE WARNING 'left out the setting %: %', {}, SQLERRM;",
-                literal(&format!("ALTER DATABASE {APP_DATABASE} SET {change}")),
+                "EXECUTE {ALTER_THIS_DATABASE} || {}; EXCEPTION WHEN OTHERS THEN RAISE WARNING 'left out the setting %: %', {}, SQLERRM;",
+                literal(&format!(" SET {change}")),
                 literal(name)
             )))
         }
@@ -80,8 +80,8 @@ fn search_schema(schema: &str) -> String {
     block(&format!(
         "IF to_regnamespace('{schema}') IS NULL THEN CREATE SCHEMA {schema}; END IF; \
          IF NOT EXISTS (SELECT FROM pg_db_role_setting JOIN pg_database AS d ON d.oid = setdatabase \
-         WHERE datname = '{APP_DATABASE}' AND setrole = 0 AND setconfig::text LIKE '%search_path=%') \
-         THEN ALTER DATABASE {APP_DATABASE} SET search_path = \"$user\", public, {schema}; END IF;"
+         WHERE datname = pg_catalog.current_database() AND setrole = 0 AND setconfig::text LIKE '%search_path=%') \
+         THEN EXECUTE {ALTER_THIS_DATABASE} || ' SET search_path = \"$user\", public, {schema}'; END IF;"
     ))
 }
 
@@ -123,7 +123,9 @@ mod tests {
     fn archive_has_statements_only_in_its_table_of_contents() {
         let statement = "ALTER DATABASE d8x SET search_path TO '$user', 'shop';\n";
         let entry = [&[0, statement.len() as u8, 0, 0, 0], statement.as_bytes()].concat();
-        assert!(of_archive(&entry).contains("ALTER DATABASE app SET search_path TO '$user', 'shop';"));
+        assert!(
+            of_archive(&entry).contains("current_database()) || $text$ SET search_path TO '$user', 'shop';")
+        );
         assert_eq!(of_archive(format!("\0\0\0\0\0{statement}a row\n{statement}").as_bytes()), "");
     }
 }

@@ -2,7 +2,7 @@
 //! machine needs none, and the versions always match.
 
 use super::dump_all::{self, Dump};
-use super::{fetch_one, parse_name, service};
+use super::{fetch_one, parse_full_name, service};
 use crate::client::{Client, request};
 use crate::commands::apps::exec::{self, AHEAD, ExecArguments};
 use crate::failure::{Failure, from_status};
@@ -15,7 +15,8 @@ use clap::{Args, ValueEnum};
 use nodectl_model::app::secret::SECRETS_DIR;
 use nodectl_model::database::layout::SOCKET_DIR;
 use nodectl_model::database::manifest::APP_PASSWORD_FILE;
-use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, SUPERUSER, admin};
+use nodectl_model::database::own::OwnName;
+use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, SUPERUSER, admin, postgres_url};
 use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::v1::exec_output::Output;
 use nodectl_proto::v1::{DatabaseLogin, ExecInput, ExecOutput, ExecStart, GetDatabaseLoginRequest};
@@ -33,7 +34,8 @@ const PRIMARY_WAIT: Duration = Duration::from_secs(15);
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
 /// Gives the parts of a server that a dump lacks, one in a line.
 const NOT_DUMPED: &str = "SELECT 'the roles ' || string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles \
-    WHERE rolname !~ '^(pg_.*|postgres|replicator|app)$'; \
+    WHERE rolname !~ '^(pg_.*|postgres|replicator|app|nodectl_own_databases)$' AND oid NOT IN \
+    (SELECT member FROM pg_auth_members WHERE roleid = to_regrole('nodectl_own_databases')); \
     SELECT 'the settings ' || string_agg(DISTINCT name, ', ') FROM (SELECT split_part(unnest(setconfig), '=', 1) \
     FROM pg_db_role_setting WHERE setrole NOT IN ('postgres'::regrole, 'replicator'::regrole) \
     AND setdatabase IN (SELECT 0 UNION SELECT oid FROM pg_database WHERE datname = current_database()) \
@@ -42,8 +44,8 @@ const VALKEY_DUMP: &str = include_str!("valkey_dump.sh");
 
 #[derive(Args, Debug)]
 pub struct ConnectArguments {
-    /// The database
-    #[arg(value_parser = parse_name)]
+    /// The database, or SERVER/NAME for an app's own database
+    #[arg(value_parser = parse_full_name)]
     name: String,
     /// Connect as the Postgres superuser instead of the app's role
     #[arg(long)]
@@ -55,8 +57,8 @@ pub struct ConnectArguments {
 
 #[derive(Args, Debug)]
 pub struct UrlArguments {
-    /// The database
-    #[arg(value_parser = parse_name)]
+    /// The database, or SERVER/NAME for an app's own database
+    #[arg(value_parser = parse_full_name)]
     name: String,
     /// The host in the URL [default: NAME.internal]
     #[arg(long)]
@@ -67,8 +69,8 @@ pub struct UrlArguments {
 
 #[derive(Args, Debug)]
 pub struct DumpArguments {
-    /// The database
-    #[arg(value_parser = parse_name)]
+    /// The database, or SERVER/NAME for an app's own database
+    #[arg(value_parser = parse_full_name)]
     name: String,
     /// The file to write [default: standard output]
     file: Option<PathBuf>,
@@ -98,12 +100,14 @@ pub(super) struct Primary {
     target: String,
     pub host: String,
     is_disk_full: bool,
+    /// The app's own database that the command names, in place of the shared one.
+    pub own: Option<OwnName>,
 }
 
 pub async fn connect(args: ConnectArguments, client: Client) -> anyhow::Result<ExitCode> {
     let primary = Primary::find(&client, &args.name).await?;
     let mut command = match primary.engine {
-        Engine::Postgres => postgres_command("psql", if args.superuser { SUPERUSER } else { APP_USER }),
+        Engine::Postgres => primary.command("psql", if args.superuser { SUPERUSER } else { primary.user() }),
         Engine::Valkey => valkey_command(r#"exec valkey-cli "$@""#),
     };
     command.extend(args.arguments);
@@ -132,7 +136,10 @@ pub async fn url(args: UrlArguments, client: &Client) -> anyhow::Result<()> {
     let DatabaseLogin { user, password } = login.map_err(from_status)?.into_inner();
 
     let host = args.host.as_deref().unwrap_or(&primary.host);
-    let mut url = plain(&primary.engine.url_of(&user, host, &password));
+    let mut url = plain(&match &primary.own {
+        Some(own) => postgres_url(&user, &password, host, own.as_str()),
+        None => primary.engine.url_of(&user, host, &password),
+    });
     if host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
         url = url.replacen(&format!("@{host}:{}", primary.engine.port()), &format!("@{host}"), 1);
     }
@@ -144,7 +151,7 @@ pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
     let file = args.file.as_deref().filter(|path| *path != Path::new("-"));
     let primary = Primary::find(client, &args.name).await?;
     let (mut command, is_text) = match primary.engine {
-        Engine::Postgres => pg_dump_command(args.format, file),
+        Engine::Postgres => pg_dump_command(&primary, args.format, file),
         Engine::Valkey if args.format.is_some() => {
             return Err(Failure::usage("--format is for Postgres; a Valkey dump is an RDB file").into());
         }
@@ -153,8 +160,10 @@ pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
     // Arguments choose the content, which is then the user's to know.
     let is_whole = args.arguments.is_empty();
     let further = match primary.engine {
-        Engine::Postgres => dump_all::further_databases(client, &primary, &args.arguments).await?,
-        Engine::Valkey => Vec::new(),
+        Engine::Postgres if primary.own.is_none() => {
+            dump_all::further_databases(client, &primary, &args.arguments).await?
+        }
+        Engine::Postgres | Engine::Valkey => Vec::new(),
     };
     let is_script = is_text && !args.arguments.iter().any(|it| dump_all::changes_format(it));
     if !further.is_empty() && !is_script {
@@ -162,7 +171,7 @@ pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
     }
     command.extend(args.arguments);
     if primary.engine == Engine::Postgres && is_whole {
-        let omitted = primary.script(client, APP_DATABASE, NOT_DUMPED).await?;
+        let omitted = primary.script(client, primary.database(), NOT_DUMPED).await?;
         for part in omitted.lines().filter(|line| !line.is_empty()) {
             say(
                 Tone::Warn,
@@ -199,7 +208,11 @@ pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
 }
 
 /// Returns the command, and whether its output is text. The superuser also reads rows that policies hide.
-fn pg_dump_command(format: Option<DumpFormat>, file: Option<&Path>) -> (Vec<String>, bool) {
+fn pg_dump_command(
+    primary: &Primary,
+    format: Option<DumpFormat>,
+    file: Option<&Path>,
+) -> (Vec<String>, bool) {
     let extension =
         file.and_then(Path::extension).and_then(|extension| extension.to_str()).unwrap_or_default();
     let format = format.unwrap_or(match extension {
@@ -208,7 +221,7 @@ fn pg_dump_command(format: Option<DumpFormat>, file: Option<&Path>) -> (Vec<Stri
         _ => DumpFormat::Plain,
     });
 
-    let mut command = postgres_command("pg_dump", SUPERUSER);
+    let mut command = primary.command("pg_dump", SUPERUSER);
     command.push("--no-owner".to_owned());
     command.push(String::from(match format {
         DumpFormat::Plain if extension == "gz" => dump_all::GZIP,
@@ -217,11 +230,6 @@ fn pg_dump_command(format: Option<DumpFormat>, file: Option<&Path>) -> (Vec<Stri
         DumpFormat::Tar => "--format=tar",
     }));
     (command, format == DumpFormat::Plain)
-}
-
-/// Members trust their Unix socket, which only processes in their container can reach.
-pub(super) fn postgres_command(program: &str, user: &str) -> Vec<String> {
-    [program, "-h", SOCKET_DIR, "-U", user, "-d", APP_DATABASE].map(str::to_owned).into()
 }
 
 /// The password stays in the container, and off the command line.
@@ -233,6 +241,7 @@ fn valkey_command(script: &str) -> Vec<String> {
 impl Primary {
     /// Waits for a switch that is in progress. Works without a quorum, as the database does.
     pub async fn find(client: &Client, name: &str) -> anyhow::Result<Self> {
+        let (name, own) = OwnName::split(name).map_err(Failure::usage)?;
         let deadline = Instant::now() + PRIMARY_WAIT;
         loop {
             let status = match fetch_one(client, name, true).await {
@@ -240,6 +249,12 @@ impl Primary {
                 // This server may not have heard of a new database yet.
                 Err(_) => fetch_one(client, name, false).await?,
             };
+            if let Some(own) =
+                own.as_ref().filter(|own| !status.own_databases.iter().any(|it| it == own.as_str()))
+            {
+                let hint = format!("`nodectl db attach {name}/{own} -a APP` creates it");
+                return Err(Failure::new(format!("there is no database {name}/{own}")).hint(hint).into());
+            }
             if let Some(member) =
                 status.members.iter().find(|member| member.role == "primary" && member.ready)
             {
@@ -250,6 +265,7 @@ impl Primary {
                     target: member.name.clone(),
                     host: status.host.clone(),
                     is_disk_full: member.disk_full,
+                    own,
                 });
             }
 
@@ -261,6 +277,21 @@ impl Primary {
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
+    }
+
+    /// The database inside the server that the command is about.
+    pub fn database(&self) -> &str {
+        self.own.as_ref().map_or(APP_DATABASE, OwnName::as_str)
+    }
+
+    /// The role that owns it.
+    pub fn user(&self) -> &str {
+        self.own.as_ref().map_or(APP_USER, OwnName::as_str)
+    }
+
+    /// Members trust their Unix socket, which only processes in their container can reach.
+    pub fn command(&self, program: &str, user: &str) -> Vec<String> {
+        [program, "-h", SOCKET_DIR, "-U", user, "-d", self.database()].map(str::to_owned).into()
     }
 
     /// Runs `command` in the container and returns its exit status. Its input ends when `feed` has dropped the

@@ -36,6 +36,12 @@ pub(crate) struct DatabaseView {
     members: Vec<MemberView>,
     /// Variables by app.
     attachments: BTreeMap<String, String>,
+    /// The apps' own databases on this server.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    own_databases: Vec<String>,
+    /// The copies that a mask runs on: `refreshes` and `previews`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    masks: Vec<&'static str>,
     backups: BackupsView,
     settings: BTreeMap<String, String>,
     usage: Option<UsageView>,
@@ -161,8 +167,14 @@ pub async fn show(args: StatusArguments, client: &Client) -> anyhow::Result<()> 
 fn facts(status: &DatabaseStatus, activity: Option<&DatabaseActivity>) -> Vec<(&'static str, String)> {
     let address =
         |host: &str| if host.is_empty() { String::new() } else { format!("{host}:{}", status.port) };
-    let apps: Vec<String> =
-        status.attachments.iter().map(|it| format!("{} ({})", it.app, it.variable)).collect();
+    let mut apps = Vec::new();
+    for attachment in &status.attachments {
+        apps.push(match attachment.own_database.as_str() {
+            "" => format!("{} ({})", attachment.app, attachment.variable),
+            own => format!("{} ({}, {}/{own})", attachment.app, attachment.variable, status.name),
+        });
+    }
+    let own: Vec<String> = status.own_databases.iter().map(|own| format!("{}/{own}", status.name)).collect();
     let backups = status.backups.clone().unwrap_or_default();
     let has_standbys = status.wanted_members > 1;
 
@@ -186,9 +198,18 @@ fn facts(status: &DatabaseStatus, activity: Option<&DatabaseActivity>) -> Vec<(&
         ("warning", status.warnings.join("; ")),
         ("settings", describe_settings(status)),
         ("apps", if apps.is_empty() { "none".to_owned() } else { apps.join(", ") }),
+        ("databases", own.join(", ")),
+        ("masks", masked_copies(status).join(", ")),
         ("backups", describe_backups(&backups)),
         ("problem", backups.problem),
     ]
+}
+
+fn masked_copies(status: &DatabaseStatus) -> Vec<&'static str> {
+    let mut copies = Vec::new();
+    copies.extend(status.masks_refreshes.then_some("refreshes"));
+    copies.extend(status.masks_previews.then_some("previews"));
+    copies
 }
 
 fn describe_data(usage: &DatabaseUsage) -> String {
@@ -259,8 +280,11 @@ fn filled(text: String) -> Option<String> {
 impl From<DatabaseStatus> for DatabaseView {
     fn from(status: DatabaseStatus) -> Self {
         let time = |at_ms: u64| (at_ms > 0).then(|| units::rfc3339(at_ms));
+        let masks = masked_copies(&status);
         let backups = status.backups.unwrap_or_default();
         Self {
+            masks,
+            own_databases: status.own_databases,
             name: status.name,
             engine: status.engine,
             version: status.version,

@@ -22,7 +22,11 @@ pub(super) async fn run(
     into: Option<String>,
 ) -> anyhow::Result<ExitCode> {
     let old = fetch_one(client, name, false).await?;
-    if into.is_none() && !old.named_by.is_empty() {
+    let needs_name = !old.named_by.is_empty()
+        || !old.own_databases.is_empty()
+        || old.masks_refreshes
+        || old.masks_previews;
+    if into.is_none() && needs_name {
         return run_keeping_name(out, client, name, image, None).await;
     }
     let new = into.unwrap_or_else(|| default_name(name, &old.version, image));

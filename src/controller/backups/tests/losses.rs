@@ -43,6 +43,8 @@ impl Cluster {
             skipped_slots: 0,
             origin: Origin::Empty,
             set_aside_from: None,
+            own: Default::default(),
+            masks: Default::default(),
             attachments: BTreeMap::new(),
             roles: Default::default(),
             created_at: Timestamp::default(),

@@ -56,6 +56,8 @@ impl ClusterState {
             let mut database = Arc::unwrap_or_clone(database);
             let variable = database.attachments.remove(&old.app);
             database.attachments.extend(variable.map(|variable| (name.clone(), variable)));
+            let own = database.own.attached.remove(&old.app);
+            database.own.attached.extend(own.map(|own| (name.clone(), own)));
             self.put_database(fx, database);
         }
 

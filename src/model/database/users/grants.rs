@@ -10,11 +10,19 @@ impl ClusterState {
     /// The apps that are attached to the database `key`, name it, depend on it or have one of its secrets. Without
     /// any, they are those of its [`Self::replaced_database`].
     ///
-    /// `None` if it is no database, if no app uses it, or if it accepts callers from another tenant.
+    /// `None` if it is no database, if no app uses it, or if it accepts callers from another tenant. Also `None` if apps
+    /// have databases of their own in it: a right to the server would open all of those.
     pub fn only_users_of_database(&self, key: &AppKey) -> Option<Vec<AppKey>> {
+        if !self.database(key)?.own.is_empty() {
+            return None;
+        }
         let mut users = self.own_users(key)?;
         if users.is_empty() {
-            users = self.own_users(&self.replaced_database(key)?)?;
+            let replaced = self.replaced_database(key)?;
+            if !self.database(&replaced)?.own.is_empty() {
+                return None;
+            }
+            users = self.own_users(&replaced)?;
         }
         (!users.is_empty()).then_some(users)
     }

@@ -72,8 +72,8 @@ fn applied_digests() -> String {
     format!("shobj_description('{REPLICATION_USER}'::regrole, 'pg_authid')")
 }
 
-/// Every role can read it, which is harmless for a random password of 128 bits.
-fn digest(password: &str) -> String {
+/// An expression for the digest of a password. Every role can read it, which is harmless for a random password of 128 bits.
+pub fn digest(password: &str) -> String {
     format!("left(encode(sha256('{}'), 'hex'), 16)", password.replace('\'', "''"))
 }
 

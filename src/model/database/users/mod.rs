@@ -10,7 +10,7 @@ pub mod readers;
 pub mod revoked;
 pub mod set_aside;
 
-use super::{APP_USER, REPLICATION_USER, SUPERUSER, admin};
+use super::{APP_USER, REPLICATION_USER, SUPERUSER, admin, own};
 use crate::command::Rejection;
 use login::TEMPORARY_USER_PREFIX;
 use serde::{Deserialize, Serialize};
@@ -95,7 +95,7 @@ impl Catalog {
                     true => format!(
                         "CREATE ROLE {role}; ALTER ROLE {role} SET default_transaction_read_only = on;"
                     ),
-                    false => admin::create_app_alias(&role),
+                    false => admin::create_alias(&role, APP_USER),
                 };
                 let mut statements = vec![script(format!(
                     "BEGIN; {create} {log_in} COMMENT ON ROLE {role} IS '{MARK}'; COMMIT;"
@@ -177,12 +177,13 @@ pub fn list() -> String {
     )
 }
 
-/// A statement that revokes the passwords of all users.
+/// A statement that revokes the passwords of all users, and of the roles of apps' own databases.
 pub fn revoke_passwords() -> String {
     format!(
-        "DO $$ DECLARE name name; BEGIN FOR name IN SELECT rolname FROM {} LOOP \
+        "DO $$ DECLARE name name; BEGIN FOR name IN SELECT rolname FROM {} UNION {} LOOP \
          EXECUTE format('ALTER ROLE %I PASSWORD NULL', name); END LOOP; END $$;",
-        roles()
+        roles(),
+        own::roles()
     )
 }
 

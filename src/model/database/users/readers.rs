@@ -5,7 +5,7 @@
 //! The primary's supervisor repeats [`grant`] for the rest: the objects of other roles, imports and copies of `template0`.
 
 use super::roles;
-use crate::database::{APP_USER, SUPERUSER, admin};
+use crate::database::{APP_USER, SUPERUSER, admin, own};
 
 /// The advisory lock that keeps `db user add` and the supervisor from changing one table's grants at once: "nodectl".
 const LOCK: u64 = 0x006e_6f64_6563_746c;
@@ -47,6 +47,8 @@ pub fn grant() -> String {
                      AS wanted (code, privilege, kind)
                  WHERE NOT EXISTS (SELECT FROM aclexplode({defaults})
                      WHERE grantee = reader.oid AND privilege_type = privilege)
+                 UNION ALL SELECT format('GRANT CONNECT ON DATABASE %I', datname) FROM pg_database
+                 WHERE datname = current_database() AND datname IN ({own_roles}) AND {lacks_database}
                  UNION ALL SELECT format('GRANT USAGE ON SCHEMA %I', nspname) FROM pg_namespace
                  WHERE {is_own_schema} AND {lacks_schema}
                  UNION ALL SELECT format('GRANT SELECT ON %I.%I', nspname, relname)
@@ -55,6 +57,8 @@ pub fn grant() -> String {
              LOOP EXECUTE format('%s TO %I', statement, reader.rolname); END LOOP;
          END LOOP; END $$;",
         readers = readers(),
+        own_roles = own::roles(),
+        lacks_database = lacks("datacl", "CONNECT"),
         lacks_schema = lacks("nspacl", "USAGE"),
         lacks_table = lacks("relacl", "SELECT"),
     )

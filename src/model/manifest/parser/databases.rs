@@ -1,8 +1,9 @@
-//! Parses `databases = ["main"]` and `databases = { DATABASE_URL = "main" }`.
+//! Parses `databases = ["main"]` and `databases = { DATABASE_URL = "main" }`. A name may be `main/blog`.
 
 use super::reader::{Field, Section};
 use crate::app::config::check_variable;
 use crate::database::DatabaseUse;
+use crate::database::own::OwnName;
 use crate::ids::AppName;
 use crate::manifest::export::document::{Table, Value};
 
@@ -32,25 +33,35 @@ pub(super) fn read(top: &Section<'_>) -> (Vec<DatabaseUse>, usize) {
 
 /// The inverse of [`read`]. Either all entries have a variable or none has.
 pub(crate) fn write(uses: &[DatabaseUse]) -> Value {
+    let name = |entry: &DatabaseUse| OwnName::join(&entry.database, entry.own.as_ref());
     if uses.iter().any(|entry| entry.variable.is_none()) {
-        return Value::texts(uses.iter().map(|entry| &entry.database));
+        return Value::texts(uses.iter().map(name));
     }
 
-    let pairs = uses.iter().filter_map(|entry| Some((entry.variable.as_ref()?, entry.database.as_str())));
+    let pairs = uses.iter().filter_map(|entry| Some((entry.variable.as_ref()?, name(entry))));
     pairs.collect::<Table>().into()
 }
 
 fn read_entry(field: &Field<'_>, has_variable: bool) -> Option<DatabaseUse> {
     let name = field.string("a database's name", EXAMPLE)?;
     // A URL may have a password, so the value is not repeated.
-    let Ok(database) = AppName::new(name) else {
+    let (server, own) = name.split_once('/').map_or((name, None), |(server, own)| (server, Some(own)));
+    let Ok(database) = AppName::new(server) else {
         field.fail("must name a database of this tenant, as `nodectl db ls` lists it");
         return None;
+    };
+
+    let own = match own.map(OwnName::new).transpose() {
+        Ok(own) => own,
+        Err(problem) => {
+            field.fail(format_args!("is invalid: {problem}"));
+            return None;
+        }
     };
 
     if has_variable && let Err(problem) = check_variable(field.key, "") {
         field.fail(format_args!("is not a usable variable: {problem}"));
         return None;
     }
-    Some(DatabaseUse { database, variable: has_variable.then(|| field.key.to_owned()) })
+    Some(DatabaseUse { database, variable: has_variable.then(|| field.key.to_owned()), own })
 }

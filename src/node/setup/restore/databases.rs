@@ -191,7 +191,13 @@ fn await_data(state: &mut ClusterState, database: &Database, from: origin::Sourc
     // No drill is left to remove its copy, so that expires at once.
     let created_at = if from.purpose == Purpose::Drill { Default::default() } else { database.created_at };
     let origin = Origin::Copy(origin::Source { is_filled: false, problem: None, ..from });
+    // The data may be older or newer than the state.
+    let mut own = database.own.clone();
+    if !own.is_empty() {
+        own.mark_outdated();
+    }
     let waiting = Database {
+        own,
         members: 1,
         skipped_slots: 0,
         origin,

@@ -12,7 +12,16 @@ use std::collections::BTreeSet;
 /// Gives the release's app the attachments that it had, as far as their databases exist and their variables are free.
 pub(super) fn attach(transaction: &mut Transaction, release: &Release) {
     for (variable, key) in missing_attachments(transaction.state(), &release.app, &release.spec) {
-        let change = Change::Attach { app: release.app.app.clone(), variable };
+        let Some(server) = transaction.state().database(&key) else { continue };
+        let own = server.own_database_in(&release.spec, &variable).cloned();
+        // An app whose own database is gone or unknown must not get the shared one.
+        let has_shared_url =
+            release.spec.secrets.get(&variable).is_some_and(|it| it.name == server.url_secret(None));
+        if own.is_none() && !has_shared_url && !server.own.is_unused() {
+            continue;
+        }
+
+        let change = Change::Attach { app: release.app.app.clone(), variable, own };
         let mut trial = transaction.clone();
         if trial.add(change.of(&key, Vec::new())).is_ok() {
             *transaction = trial;
@@ -120,6 +129,8 @@ mod tests {
             skipped_slots: 0,
             origin: Default::default(),
             set_aside_from: None,
+            own: Default::default(),
+            masks: Default::default(),
             attachments: Default::default(),
             roles: Default::default(),
             created_at: Timestamp::from_unix_ms(0),

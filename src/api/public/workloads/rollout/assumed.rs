@@ -119,9 +119,13 @@ impl Api {
             }
             Kind::AttachDatabase(request) => {
                 let tenant = whole_tenant(&request.tenant, planner)?;
-                let database = databases::find(state, &tenant, &request.name)?;
+                let (name, own) = databases::own::split_name(&request.name)?;
+                let server = databases::find(state, &tenant, name)?.key.clone();
+                if let Some(own) = &own {
+                    self.assume_own_database(state, &server, own)?;
+                }
                 let app = target::app_name(&request.app)?;
-                Change::Attach { app, variable: request.variable }.of(&database.key, Vec::new())
+                Change::Attach { app, variable: request.variable, own }.of(&server, Vec::new())
             }
         };
 

@@ -83,6 +83,7 @@ impl Api {
             rules::admit(&findings, &request.accepted())?;
 
             let Prepared { state, app, image, spec, .. } = &prepared;
+            self.create_own_databases(app, spec).await?;
             let mut remarks = Vec::new();
             if route_change::changed_release(state, app, image, spec).is_none() {
                 remarks = self.prefetch_for_rollout(state, app, image, spec).await?;

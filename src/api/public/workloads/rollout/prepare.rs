@@ -231,6 +231,8 @@ impl Api {
         });
 
         Box::pin(self.declare(&state, &app, &mut input, &request, &passwords)).await?;
+        let new_databases = self.assume_own_databases(&mut state, &app, &input.declared)?;
+        input.notes.extend(new_databases);
         if is_for_viewer {
             state = viewer_plan::hide_releases(&state, &app)?;
             input.declared = viewer_plan::hide(&input.declared)?;

@@ -10,6 +10,7 @@ use nodectl_agent::containers::Host;
 use nodectl_backup::postgres::{DataDirectory, Recovery};
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::database::layout::DATA_DIR;
+use nodectl_model::database::mask::MASKED_DIR;
 use nodectl_model::database::origin::{self, RECOVERY_FILE};
 use nodectl_proto::v1::database_job::Work;
 use nodectl_proto::v1::database_job_reply::Progress;
@@ -49,9 +50,14 @@ pub(super) async fn run(
             let files = Files { database: Some(directory), ..Files::default() };
             process::run_with(job, files, None, Some(&mut psql), &cancelled).await
         }
+        Some(Work::Fork(job)) if job.is_masked => {
+            let record = parse_record(host, target)?;
+            let (directory, _) = open_member(host, member).await?;
+            stage(host, record, move |volume| copy_masked(&directory, volume, &cancelled)).await
+        }
         Some(Work::Fork(job)) => {
-            let (record, (directory, mut psql)) =
-                (parse_record(host, target)?, open_member(host, member).await?);
+            let record = parse_record(host, target)?;
+            let (directory, mut psql) = open_member(host, member).await?;
             start_backup(&mut psql, &cancelled).await?;
 
             let runtime = Handle::current();
@@ -150,6 +156,19 @@ fn fork(
         ..Default::default()
     };
     request_recovery(volume, recovery, &job).map_err(other)?;
+    Ok(reply(v1::DatabaseJobReply { is_reflinked, ..Default::default() }))
+}
+
+/// Copies the stopped server into which the member's masked data was loaded. Blocks.
+fn copy_masked(member: &Path, volume: &Path, cancelled: &CancellationToken) -> Outcome {
+    let masked = DataDirectory::open(member, MASKED_DIR).map_err(other)?;
+    let copied =
+        masked.copy_stopped_to(&volume.join(DATA_DIR), reserve_bytes(volume), &|| cancelled.is_cancelled());
+    let is_reflinked = copied.map_err(other)?;
+
+    // There is no WAL to replay, but the other steps of a recovery apply.
+    let recovery = Recovery { timeline: 1, last_lsn: None };
+    request_recovery(volume, recovery, &v1::RestoreDatabaseJob::default()).map_err(other)?;
     Ok(reply(v1::DatabaseJobReply { is_reflinked, ..Default::default() }))
 }
 

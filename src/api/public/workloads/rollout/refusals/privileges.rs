@@ -8,6 +8,7 @@ use crate::{Fault, auth};
 use nodectl_model::app::secret::SecretId;
 use nodectl_model::app::volume::Source;
 use nodectl_model::app::{AppSpec, ProcessSpec, RouteSpec, UserNamespace};
+use nodectl_model::database::own::OwnName;
 use nodectl_model::ids::{AppKey, SecretName};
 use nodectl_model::tenant::rights::Role;
 use nodectl_model::{ClusterState, Missing};
@@ -119,8 +120,11 @@ fn check_withdrawn(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result
     let is_foreign = |users: &[AppKey]| !users.iter().all(may_deploy);
 
     let mut databases = new_databases(state, key, spec).into_iter();
-    let database =
-        databases.find(|it| state.only_users_of_database(it).is_some_and(|apps| is_foreign(&apps)));
+    let database = databases.find(|(server, _)| {
+        let has_own = state.database(server).is_some_and(|it| !it.own.is_empty());
+        (has_own && !may_deploy(server))
+            || state.only_users_of_database(server).is_some_and(|apps| is_foreign(&apps))
+    });
     let used = current.map(AppSpec::config_sets).unwrap_or_default();
     let mut sets = spec.config_sets().iter().filter(|set| !used.contains(set));
     let set = sets.find(|set| is_foreign(&state.apps_with_set(&key.tenant, set)));
@@ -182,30 +186,38 @@ fn check_routes(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<()
 
 /// Refuses a database that the app does not use yet, because naming it reveals its password.
 fn check_databases(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
-    let foreign = new_databases(state, key, spec).into_iter().find(|database| !may_deploy(database));
+    let foreign = new_databases(state, key, spec).into_iter().find(|(server, _)| !may_deploy(server));
     foreign.map_or(Ok(()), |database| Err(database_refusal(key, &database)))
 }
 
+/// A server, and an app's own database on it in place of the shared one.
+type NamedDatabase = (AppKey, Option<OwnName>);
+
 /// The databases that `spec` names, and that the app neither names now nor is attached to.
-fn new_databases(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Vec<AppKey> {
-    let named = |spec: &AppSpec| -> Vec<AppKey> {
+fn new_databases(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Vec<NamedDatabase> {
+    let named = |spec: &AppSpec| -> Vec<NamedDatabase> {
         let network = &spec.network;
-        let databases = network
-            .databases
-            .iter()
-            .map(|entry| AppKey { tenant: key.tenant.clone(), app: entry.database.clone() });
-        databases.chain(network.depends_on.iter().map(|dependency| dependency.key(&key.tenant))).collect()
+        let databases = network.databases.iter().map(|entry| {
+            (AppKey { tenant: key.tenant.clone(), app: entry.database.clone() }, entry.own.clone())
+        });
+        databases
+            .chain(network.depends_on.iter().map(|dependency| (dependency.key(&key.tenant), None)))
+            .collect()
     };
 
     let current = current_spec(state, key).map(named).unwrap_or_default();
-    let is_new = |name: &AppKey| {
-        let database = state.database(name).filter(|_| name.tenant == key.tenant && !current.contains(name));
-        database.is_some_and(|database| !database.attachments.contains_key(&key.app))
+    let is_new = |wanted: &NamedDatabase| {
+        let (name, own) = wanted;
+        let Some(server) = state.database(name) else { return false };
+        let is_attached =
+            server.attachments.contains_key(&key.app) && server.own.attached.get(&key.app) == own.as_ref();
+        name.tenant == key.tenant && !current.contains(wanted) && !is_attached
     };
     named(spec).into_iter().filter(is_new).collect()
 }
 
-fn database_refusal(key: &AppKey, database: &AppKey) -> Fault {
+fn database_refusal(key: &AppKey, (server, own): &NamedDatabase) -> Fault {
+    let database = OwnName::join(&server.app, own.as_ref());
     Fault::Denied(format!(
         "a token that is limited to app {key} cannot add database {database} to it: a deployer of the tenant can \
          run `nodectl db attach {database} -a {key}`"

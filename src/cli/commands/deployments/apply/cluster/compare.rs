@@ -314,10 +314,14 @@ impl Comparison<'_> {
             let before =
                 old.and_then(|old| old.attach.get(app)).map(|old| BTreeMap::from([("variable", old)]));
             let after = BTreeMap::from([("variable", variable)]);
+            let (variable, full_name) = match variable.split_once('=') {
+                Some((variable, own)) => (variable, format!("{name}/{own}")),
+                None => (variable.as_str(), name.to_owned()),
+            };
             let message = v1::AttachDatabaseRequest {
-                name: name.to_owned(),
+                name: full_name,
                 app: app.clone(),
-                variable: variable.clone(),
+                variable: variable.to_owned(),
                 ..Default::default()
             };
             self.add(

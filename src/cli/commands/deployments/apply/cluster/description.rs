@@ -149,7 +149,7 @@ pub struct Database {
     pub memory: Option<Size>,
     pub cpu: Option<Cpu>,
     pub settings: Option<Variables>,
-    /// The variable of each app, as for `db attach`.
+    /// The variable of each app, as for `db attach`. `VARIABLE=NAME` gives the app its own database of that name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub attach: BTreeMap<String, String>,
 }

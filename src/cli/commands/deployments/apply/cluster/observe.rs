@@ -192,7 +192,12 @@ impl Observed {
                 memory: Some(Size(status.memory_bytes)),
                 cpu: Some(Cpu(status.cpu_milli)),
                 settings: Some(values).filter(|values| !values.is_empty()),
-                attach: attached.map(|it| (it.app, it.variable)).collect(),
+                attach: attached
+                    .map(|it| match it.own_database.as_str() {
+                        "" => (it.app, it.variable),
+                        own => (it.app, format!("{}={own}", it.variable)),
+                    })
+                    .collect(),
             };
             self.database_users.insert(status.name.clone(), status.named_by);
             self.database_states.insert(status.name.clone(), state);
