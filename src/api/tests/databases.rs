@@ -8,12 +8,13 @@ use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::volume::trash::{Selection, VolumeChange};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::{Action, Command, NodeFacts};
-use nodectl_model::database::Credential;
 use nodectl_model::database::roles::Phase;
+use nodectl_model::database::{Change, Credential};
 use nodectl_model::ids::{NodeId, NodeName, ReleaseNumber, TenantName};
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::network::caller_of;
 use nodectl_model::tenant::quota::Quota;
+use nodectl_proto::v1::database_archives_client::DatabaseArchivesClient;
 use nodectl_proto::v1::{self, databases_client::DatabasesClient};
 use nodectl_scheduler::testing::key;
 use std::time::Duration;
@@ -472,4 +473,90 @@ async fn members_of_a_valkey_follow_a_restored_volume_and_none_can_be_reset() {
     let backed_up = nodectl_controller::backups::series::subjects(&state);
     let slots: Vec<u32> = backed_up.iter().filter_map(|subject| Some(subject.volume()?.slot)).collect();
     assert_eq!(slots, [2]);
+}
+
+/// Stands in for the leader's loop, until `call` has ended.
+async fn with_own_databases_provided<T>(world: &World, call: impl Future<Output = T>) -> T {
+    let provide = async {
+        loop {
+            let server = world.store.state().database(&key("main")).unwrap().clone();
+            if server.own.is_pending() {
+                let id = server.id.clone();
+                let change =
+                    Change::ProvideOwn { id, revision: server.own.revision, problems: Default::default() };
+                world.propose(change.of(&server.key, Vec::new()));
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        reply = Box::pin(call) => reply,
+        () = provide => unreachable!("it never ends"),
+    }
+}
+
+#[tokio::test]
+async fn app_gets_only_the_url_of_its_own_database() {
+    let world = world().await;
+    create(&world, "postgres", "main").await;
+    create(&world, "valkey", "cache").await;
+    with_own_databases_provided(&world, world.deployed("app = 'shop'\ndatabases = ['main/orders']")).await;
+
+    let url = variable(&world, "DATABASE_URL").unwrap();
+    assert!(
+        url.starts_with("postgresql://orders:")
+            && url.ends_with("@main.internal:5432/orders?sslmode=disable"),
+        "{url}"
+    );
+    assert_eq!(spec(&world, "shop").all_secrets().len(), 1);
+
+    let mut client = databases(&world);
+    assert_refused(
+        client.attach(attaching("main", "")).await,
+        "already gets DATABASE_URL from database main/orders",
+    );
+    assert_refused(client.attach(attaching("main/other", "")).await, "already gets DATABASE_URL");
+    assert_refused(client.attach(attaching("cache/other", "")).await, "only Postgres");
+    assert_refused(client.attach(attaching("main/postgres", "")).await, "reserved");
+    assert_refused(client.remove(removing("main/orders")).await, "is attached to shop");
+    assert_eq!(world.store.state().database(&key("main")).unwrap().own.databases.len(), 1);
+
+    with_own_databases_provided(&world, client.attach(attaching("main/stats", "STATS_URL"))).await.unwrap();
+    world.settle();
+    assert!(variable(&world, "STATS_URL").unwrap().starts_with("postgresql://stats:"));
+    assert_refused(client.attach(attaching("main", "STATS_URL")).await, "add --replace");
+}
+
+#[tokio::test]
+async fn masked_fork_starts_without_data_and_masks_previews_only_once_it_has_succeeded() {
+    let world = world().await;
+    create(&world, "postgres", "main").await;
+    let mut archives = DatabaseArchivesClient::new(world.channel.clone());
+    let forking = |new: &str, mask: &str| v1::CopyDatabaseRequest {
+        name: "main".into(),
+        new_name: new.into(),
+        mask: Some(mask.into()),
+        ..Default::default()
+    };
+    let preview_mask = || {
+        let mask = world.store.state().database(&key("main")).unwrap().masks.previews.clone();
+        mask.map(|mask| mask.sql().to_owned())
+    };
+    let fill = |name: &str, problem: Option<&str>| {
+        let id = world.store.state().database(&key(name)).unwrap().id.clone();
+        world.propose(Change::Fill { id, problem: problem.map(str::to_owned) }.of(&key(name), Vec::new()));
+    };
+
+    assert_refused(archives.fork(forking("staging", "")).await, "no statement");
+    archives.fork(forking("staging", "TRUNCATE a;")).await.unwrap();
+    world.advance();
+    assert_eq!(world.store.state().instances_of(&key("staging")).count(), 0);
+    fill("staging", Some("the mask failed"));
+    assert_eq!(preview_mask(), None);
+    fill("staging", None);
+    assert_eq!(preview_mask().as_deref(), Some("TRUNCATE a;"));
+
+    archives.fork(forking("reports", "TRUNCATE b;")).await.unwrap();
+    fill("reports", None);
+    assert_eq!(preview_mask().as_deref(), Some("TRUNCATE a;"));
 }

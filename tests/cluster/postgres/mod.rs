@@ -2,5 +2,7 @@
 
 mod access;
 mod commands;
+mod masks;
 mod members;
+mod shared;
 pub(super) mod upkeep;
