@@ -211,6 +211,12 @@ shop_after_migration() {
         nodectl db connect main -c 'ALTER TABLE orders DROP id'
 }
 
+# The table `coupons` was there 20 seconds ago, and is gone now.
+drop_coupons() {
+    nodectl db connect main -c "CREATE TABLE coupons AS SELECT 'WINTER' AS code" &&
+        await restorable nodectl db show main && sleep 21 && nodectl db connect main -c 'DROP TABLE coupons'
+}
+
 # One session locks the table `orders`, and another waits. The page calls the first one 4711.
 lock_orders() {
     nodectl db connect main -c BEGIN -c 'LOCK orders' -c 'SELECT pg_sleep(600)' &>~/holder.log &
