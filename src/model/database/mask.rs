@@ -56,6 +56,8 @@ impl Mask {
             "has NUL characters or bare carriage returns: save it as UTF-8, with LF or CRLF"
         } else if sql.lines().all(is_blank) {
             "has no statement, so it would hide nothing"
+        } else if sql.lines().any(connects_after_other_text) {
+            "must have each \\connect at the start of a line"
         } else {
             return Ok(Self(sql));
         };
@@ -65,6 +67,13 @@ impl Mask {
     pub fn sql(&self) -> &str {
         &self.0
     }
+}
+
+/// psql drops an open transaction at `\connect`, and the check for that is put at the start of the line.
+fn connects_after_other_text(line: &str) -> bool {
+    let code = line.split("--").next().unwrap_or_default().trim_start();
+    code.match_indices('\\')
+        .any(|(at, _)| at > 0 && matches!(code[at + 1..].split_whitespace().next(), Some("c" | "connect")))
 }
 
 impl Masks {
@@ -140,6 +149,7 @@ mod tests {
         for (text, cause) in [
             ("", "no statement"),
             ("-- later\n\n", "no statement"),
+            ("BEGIN; TRUNCATE a;\\c blog", "start of a line"),
             ("T\0R\0", "UTF-8"),
             ("-- users\rTRUNCATE users;\r", "carriage returns"),
             (&"TRUNCATE a;".repeat(6000), "64 KiB"),

@@ -8,7 +8,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::command::Reply;
 use nodectl_model::database::layout::{DATA_DIR, MOUNT, SOCKET_DIR};
 use nodectl_model::database::mask::{MASKED_DIR, Mask, MaskUse};
-use nodectl_model::database::origin::{Purpose, Source};
+use nodectl_model::database::origin::{Point, Purpose, Source};
 use nodectl_model::database::{Change, Database, Engine, Origin, admin};
 use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::Role;
@@ -133,10 +133,19 @@ pub(crate) fn choose(
             "a mask is for the data of another database: make a copy with --name NEW".into(),
         ));
     }
-    let Some(mask) = requested.as_ref().or(remembered) else { return Ok(Vec::new()) };
     if is_own_data {
         return Ok(Vec::new());
     }
+    let Some(mask) = requested.as_ref().or(remembered) else {
+        // A restore into a new database is meant to have all the data.
+        let is_rescue = replaces.is_none() && matches!(source.point, Point::Archive { .. });
+        if is_rescue || original.is_none_or(|original| original.masks.previews.is_none()) {
+            return Ok(Vec::new());
+        }
+        return Ok(vec![format!(
+            "warning: this copy has no mask, unlike those of the previews of {key}: see --mask"
+        )]);
+    };
     state.check_masks_are_supported()?;
     source.mask = Some(mask.clone());
 

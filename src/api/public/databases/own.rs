@@ -235,14 +235,22 @@ impl Api {
         }
 
         forecast::add_effects([format!("Drops the database {name} and its user from {key}.")]);
-        if !self.is_dry_run {
-            // The backups then have its last commits.
-            if let Some(problem) = self.flush_before_removal(state, server).await {
-                tracing::info!(database = %key, %name, problem, "dropping a database that the backups may lack");
-            }
-            Session::await_primary(self, server).await?.script(MAINTENANCE, &own_sql::remove(name)).await?;
+        if self.is_dry_run {
+            self.store.propose(&self.by(), action).await?;
+            return Ok(notes);
         }
+
+        let session = Session::await_primary(self, server).await?;
+        if let Some(problem) = self.flush_before_removal(state, server).await {
+            tracing::info!(database = %key, %name, problem, "dropping a database that the backups may lack");
+        }
+        // The record goes first, because an app that was attached meanwhile must keep its data.
         self.store.propose(&self.by(), action).await?;
+        session.script(MAINTENANCE, &own_sql::remove(name)).await.map_err(|fault| {
+            Fault::Conflict(format!(
+                "could not drop {key}/{name}: {fault}; attach and detach it, and try again"
+            ))
+        })?;
         Ok(notes)
     }
 }

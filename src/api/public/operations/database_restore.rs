@@ -100,10 +100,10 @@ impl Api {
     }
 }
 
-/// Without a mask, the first backups of a fork have its original's data, before anyone could remove the private parts.
+/// The first backups of a fork have its original's data, before anyone could remove the private parts. A mask may have come
+/// only with a later refresh.
 fn check_may_read_source(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
-    let source = state.database(key).and_then(|database| database.source());
-    let Some(source) = source.filter(|source| source.mask.is_none()) else { return Ok(()) };
+    let Some(source) = state.database(key).and_then(|database| database.source()) else { return Ok(()) };
     auth::check_app(&AppKey { tenant: key.tenant.clone(), app: source.database.clone() }).map_err(|fault| {
         Fault::Denied(format!("database {key} began as a copy of {}, so {fault}", source.database))
     })

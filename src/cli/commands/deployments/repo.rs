@@ -183,7 +183,7 @@ pub struct PreviewArguments {
     /// Let a preview's manifest depend on this app, and get its published secrets (repeatable)
     #[arg(long, value_name = "APP", help_heading = PREVIEWS)]
     preview_dependency: Vec<String>,
-    /// Give each preview its own fork of this Postgres database, with all its data
+    /// Give each preview its own fork of this Postgres database, with its mask or else all its data
     #[arg(long, value_name = "NAME", value_parser = parse_app, help_heading = PREVIEWS)]
     preview_database: Option<String>,
 }
