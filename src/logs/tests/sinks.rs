@@ -175,3 +175,53 @@ fn otlp_protobuf_has_the_bytes_of_the_reference_implementation() {
         format!("0ae001{resource}123d0a090a076e6f646563746c1230090000b49376e2fa182a020a00{end}")
     );
 }
+
+#[test]
+fn a_collector_gets_its_own_output_only_if_the_sink_names_it() {
+    let node = Node::new();
+    for (instance, app) in (1..).zip(["otel", "otel.ops"]) {
+        node.start(app, 1, instance).write(NOW_MS, app);
+        node.collect(app);
+    }
+
+    let all = Sink { collector: Some("otel.ops".into()), ..sink() };
+    assert_eq!(take(&mut Outbox::open(node.archive.clone(), all.clone()), 1000), ["otel"]);
+    let own = Sink { tenant: Some("ops".into()), app: Some("otel".into()), ..all };
+    assert_eq!(take(&mut Outbox::open(node.archive.clone(), own), 1000), ["otel.ops"]);
+}
+
+#[test]
+fn only_requests_with_a_span_become_spans() {
+    let node = Node::new();
+    node.start("shop.red", 1, 1).write(NOW_MS, r#""span_id":"printed by the app""#);
+    node.collect("shop.red");
+    let plain = json!({"app": "shop", "process": "web", "user_agent": r#""span_id":"sent by a client""#});
+    let traced = json!({
+        "app": "shop", "process": "web", "method": "GET", "scheme": "https", "host": "shop.example.com",
+        "path": "/cart?token=secret", "client": "192.0.2.1", "user_agent": null, "release": 7, "status": 502,
+        "duration_ms": 1.5, "cause": "no response", "trace_id": "4bf92f3577b34da6a3ce929d0e0e4736",
+        "span_id": "00f067aa0ba902b7",
+    });
+    let requests = [(nanos(NOW_MS), plain.to_string()), (nanos(NOW_MS + 2), traced.to_string())];
+    node.archive.add_requests("red", &requests, NOW_MS + 2).unwrap();
+
+    assert_eq!(sink().for_spans(), None);
+    let spans = Sink { protocol: crate::sink::Protocol::Otlp, ..sink() }.for_spans().unwrap();
+    let records = Outbox::open(node.archive.clone(), spans.clone()).take(10_000).unwrap();
+    let body: Value = serde_json::from_slice(&spans.encoding().encode("node-1", &records)).unwrap();
+
+    let text = |key: &str, value: &str| json!({"key": key, "value": {"stringValue": value}});
+    let expected = json!([{
+        "traceId": "4bf92f3577b34da6a3ce929d0e0e4736", "spanId": "00f067aa0ba902b7", "parentSpanId": "",
+        "name": "GET shop", "kind": 2, "status": {"code": 2, "message": "no response"},
+        "startTimeUnixNano": "1800000000000500000", "endTimeUnixNano": "1800000000002000000",
+        "attributes": [
+            text("http.request.method", "GET"), text("url.scheme", "https"), text("url.path", "/cart"),
+            text("server.address", "shop.example.com"), text("client.address", "192.0.2.1"),
+            text("nodectl.tenant", "red"), text("nodectl.app", "shop"), text("nodectl.process", "web"),
+            text("nodectl.release", "v7"), {"key": "http.response.status_code", "value": {"intValue": "502"}},
+        ],
+    }]);
+    assert_eq!(records.len(), 1);
+    assert_eq!(body["resourceSpans"][0]["scopeSpans"][0]["spans"], expected);
+}

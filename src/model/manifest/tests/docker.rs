@@ -14,6 +14,7 @@ fn usual_spellings_mean_the_same_as_the_long_forms() {
         ("command = 'a \"b c\"'", "command = ['a', 'b c']"),
         ("entrypoint = ''", "entrypoint = []"),
         ("user = 1000", "user = '1000'"),
+        ("metrics = '/metrics'", "metrics = {}"),
         ("health = '/up'", "health = { http = '/up' }"),
         ("env = { A = 1_000, B = true, C = 3.10 }", "env = { A = '1000', B = 'true', C = '3.10' }"),
         ("volumes = ['d:/d/:ro']", "volumes = [{ name = 'd', path = '/d', read_only = true }]"),
@@ -35,6 +36,9 @@ fn invalid_values_name_the_cause() {
         ("volumes = ['./data:/data']", "absolute path on the node"),
         ("volumes = ['d:/dev/shm']", "shm_size"),
         ("secrets = [{ name = 'k', mode = '4755' }]", "octal"),
+        ("metrics = 'metrics'", "must be a path"),
+        ("metrics = { port = 0 }", "65535"),
+        ("[process.worker]\nmetrics = '/metrics'", "needs a port"),
         ("health = { host = 'a' }", "only to an http check"),
         ("health = { http = '/', headers = { A = \"1\\r\\nB: 2\" } }", "control characters"),
     ] {

@@ -15,7 +15,7 @@ use nodectl_model::ids::{NodeId, ProcessName, ReleaseNumber};
 use nodectl_model::project::routing_table;
 use nodectl_model::project::shared::Shared;
 use nodectl_model::resources::Resources;
-use nodectl_model::routes::policy::{CallerPolicy, Source};
+use nodectl_model::routes::policy::{CallerPolicy, Requester, Source};
 use nodectl_model::tenant::network::*;
 use std::collections::BTreeSet;
 
@@ -218,4 +218,75 @@ fn an_explanation_does_not_reveal_whether_another_tenant_has_an_app() {
     let with_app = world.state.explain_connection(&foreign_app, &key("db"));
     assert_eq!(with_app, World::new().state.explain_connection(&foreign_app, &key("db")));
     assert!(with_app.1[0].contains("`nodectl network allow db --from billing/db --tenant default`"));
+}
+
+#[test]
+fn a_host_stands_for_an_app_only_if_the_requester_may_call_it() {
+    let mut world = World::new();
+    deploy(&mut world, "otel", NetworkSpec { declared_callers_only: true, ..NetworkSpec::default() });
+    change(&mut world, |state| state.plan_allow(&key("otel"), &"store".parse().unwrap()));
+
+    let full = "otel.default.tenant.internal";
+    for (from, host, port, expected) in [
+        ("", "OTEL.internal.", 80, full),
+        ("default", "otel.internal", 80, full),
+        ("", "2.web.otel.internal", 4317, "2.web.otel.default.tenant.internal"),
+        ("store", full, 80, full),
+        ("", "later.ops.tenant.internal", 9000, "later.ops.tenant.internal"),
+        ("", "logs.corp.internal", 443, "outside"),
+        ("", "otel.example.com", 443, "outside"),
+        ("store", "otel.internal", 80, "outside"),
+        (
+            "billing",
+            full,
+            80,
+            "default/otel is in another tenant and does not allow connections from billing",
+        ),
+        ("", "otel.internal", 8080, "the internal name of otel has no service on port 8080"),
+    ] {
+        let requester = from.parse().map_or(Requester::Cluster, Requester::Tenant);
+        let outcome = match world.state.full_internal_name(&requester, host, port) {
+            Ok(name) => name.unwrap_or_else(|| "outside".to_owned()),
+            Err(reason) => reason,
+        };
+        assert!(outcome.starts_with(expected), "{from} to {host}: {outcome}");
+    }
+}
+
+#[test]
+fn an_internal_address_is_explained_as_its_app_unless_that_is_hidden() {
+    let mut world = World::new();
+    deploy(&mut world, "shop", NetworkSpec::default());
+    deploy(&mut world, "db", NetworkSpec { declared_callers_only: true, ..NetworkSpec::default() });
+    let ip: std::net::IpAddr =
+        nodectl_model::routes::internal::address_of(world.state.app(&key("db")).unwrap().number).into();
+    let mut shop = App::clone(world.state.app(&key("shop")).unwrap());
+
+    let (is_allowed, lines) = world.state.explain_address(&shop, ip, Some(80));
+    assert!(!is_allowed && lines[0].contains("db accepts only declared callers"), "{lines:?}");
+    assert_eq!(lines[1], format!("{ip} is an address of db"));
+
+    shop.key.tenant = TenantName::new("billing").unwrap();
+    assert_eq!(
+        world.state.explain_address(&shop, ip, None),
+        World::new().state.explain_address(&shop, ip, None)
+    );
+}
+
+#[test]
+fn access_to_the_api_follows_a_rename_and_needs_level_9() {
+    let refusal = World::at_level(8).state.plan_allow_api(&key("shop")).unwrap_err();
+    assert!(refusal.to_string().contains("needs feature level 9"), "{refusal}");
+
+    let mut world = World::new();
+    add_node(&mut world, "n1");
+    deploy(&mut world, "shop", NetworkSpec::default());
+    settle(&mut world);
+    change(&mut world, |state| state.plan_allow_api(&key("shop")));
+    world.act(Action::RenameApp { app: key("shop"), name: key("store").app, settings: Vec::new() });
+    assert_eq!(world.state.api_callers(), BTreeSet::from([key("store")]));
+
+    let is_allowed = |app: &str, port| world.state.explain_api_access(&key(app), port).0;
+    assert!(is_allowed("store", None) && is_allowed("store", Some(7400)));
+    assert!(!is_allowed("store", Some(443)) && !is_allowed("shop", None));
 }
