@@ -26,7 +26,6 @@ mod resize;
 pub mod roles;
 pub(crate) mod rollback;
 mod settings;
-mod statement;
 mod swap;
 pub mod usage;
 pub mod users;

@@ -3,13 +3,15 @@
 //! It comes from the image's own clients, so it needs no extension, restart or newer supervisor. No value in a statement
 //! gets past [`Activity::of_sessions`].
 
+mod statement;
+
 use super::manifest::APP_PASSWORD_FILE;
-use super::statement::without_values;
 use super::{REPLICATION_USER, SUPERUSER};
 use crate::app::secret::SECRETS_DIR;
 use crate::resources::Bytes;
 use crate::syntax::quantity::Span;
 use serde::Deserialize;
+use statement::without_values;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
