@@ -311,6 +311,11 @@ impl Container {
         self.shared.order.options.is_guest
     }
 
+    /// Whether it uses the network of a [group](crate::group)'s holder.
+    pub fn is_member(&self) -> bool {
+        self.shared.order.holder.is_some()
+    }
+
     /// The first host id of its user namespace; `None` when it has the host's.
     pub fn id_base(&self) -> Option<u32> {
         self.shared.order.id_base

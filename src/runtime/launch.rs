@@ -83,6 +83,8 @@ pub enum MountSource {
     Tmpfs { size_bytes: u64, mode: u32 },
     /// A tmpfs with these files, readable by the container's user.
     Files { files: Vec<MountedFile> },
+    /// The mount at this path in the container's holder: see [`crate::group`].
+    Holder { path: PathBuf },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -186,6 +188,9 @@ pub struct ContainerConfig {
     pub read_only_root: bool,
     /// The first host id of the container's range; `None` is the host's own user namespace.
     pub id_base: Option<u32>,
+    /// Set for a member of a group, whose id range and address belong to this holder.
+    #[serde(default)]
+    pub holder: Option<crate::group::Holder>,
     pub stop_signal: i32,
     pub stop_grace_ms: u64,
     pub resolv_conf: String,

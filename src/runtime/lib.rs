@@ -20,6 +20,7 @@ pub mod container;
 pub mod create;
 pub mod exec;
 pub mod exit;
+pub mod group;
 pub mod host;
 mod host_process;
 mod interpreter;

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 /// The time for killed processes to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Stops all containers at once, each with its own signal and grace period. Then kills every process that
-/// remains in the node's cgroups, and removes the cgroups, writable layers and id ranges. Idempotent.
+/// Stops all containers at once, and then all sidecars, each with its own signal and grace period. Then kills every
+/// process that remains in the node's cgroups, and removes the cgroups, writable layers and id ranges. Idempotent.
 ///
 /// The caller must hold the lock of the data directory.
 ///
@@ -25,8 +25,12 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A process cannot be killed, or a directory cannot be removed.
 pub async fn remove_containers(config: &Config) -> Result<(), Error> {
     let entries = fs::read_dir(&config.run_dir).into_iter().flatten().flatten();
-    let stops: JoinSet<_> = entries.map(|entry| stop(entry.path())).collect();
-    stops.join_all().await;
+    let (sidecars, others): (Vec<_>, Vec<_>) =
+        entries.map(|entry| entry.path()).partition(|dir| is_sidecar(dir));
+    for dirs in [others, sidecars] {
+        let stops: JoinSet<_> = dirs.into_iter().map(stop).collect();
+        stops.join_all().await;
+    }
 
     let layout = cgroup::layout().map_err(Error::NoControlGroups)?;
     let base = CgroupPath { layout, path: config.cgroup_path() };
@@ -38,6 +42,12 @@ pub async fn remove_containers(config: &Config) -> Result<(), Error> {
         remove_all(dir).map_err(io_error("remove", dir))?;
     }
     Ok(())
+}
+
+/// A run directory is named `instance.attempt`.
+fn is_sidecar(dir: &Path) -> bool {
+    let attempt = dir.extension().and_then(|attempt| attempt.to_str()?.parse::<u32>().ok());
+    attempt.is_some_and(|attempt| attempt >= crate::group::FIRST_SIDECAR_ATTEMPT)
 }
 
 /// Returns when the shim has exited; `None` if it does not respond.

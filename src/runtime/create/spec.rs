@@ -24,6 +24,8 @@ pub struct Scene<'a> {
     pub identity: &'a Identity,
     /// Path of a namespace to join; `None` is the host's.
     pub user_namespace: Option<PathBuf>,
+    /// Path of a namespace to join; `None` is a new one.
+    pub network_namespace: Option<PathBuf>,
     /// The highest open-file limit that this process can pass on.
     pub max_open_files: u64,
     /// This process's own `oom_score_adj`; the container's must not be lower.
@@ -183,7 +185,11 @@ fn linux(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Linux, OciSpecErr
 
     let namespace = |typ| LinuxNamespaceBuilder::default().typ(typ).build();
     let mut namespaces: Vec<LinuxNamespace> =
-        [Pid, Mount, Ipc, Uts, Network, Cgroup].into_iter().map(namespace).collect::<Result<_, _>>()?;
+        [Pid, Mount, Ipc, Uts, Cgroup].into_iter().map(namespace).collect::<Result<_, _>>()?;
+    namespaces.push(match &scene.network_namespace {
+        Some(path) => LinuxNamespaceBuilder::default().typ(Network).path(path).build()?,
+        None => namespace(Network)?,
+    });
     if let Some(path) = &scene.user_namespace {
         // Made beforehand, since the layers are mapped through it: libcontainer joins it.
         namespaces.push(LinuxNamespaceBuilder::default().typ(User).path(path).build()?);
@@ -191,10 +197,14 @@ fn linux(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Linux, OciSpecErr
 
     // As Docker sets them: any user may listen on port 80 and send pings, in its own network.
     let last_group = if scene.user_namespace.is_some() { "65535" } else { "2147483647" };
-    let sysctl = HashMap::from([
+    let mut sysctl = HashMap::from([
         ("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned()),
         ("net.ipv4.ping_group_range".to_owned(), format!("0 {last_group}")),
     ]);
+    if scene.network_namespace.is_some() {
+        // Its holder has set them.
+        sysctl.clear();
+    }
 
     let linux = match &scene.groups {
         Groups::Libcontainer => {

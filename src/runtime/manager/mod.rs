@@ -165,6 +165,12 @@ impl Runtime {
         self.start_with(launch, Connection::Offline(port)).await
     }
 
+    /// Like [`start`](Self::start), for a member of the [group](crate::group) of `holder`. The caller removes the
+    /// holder after its members.
+    pub async fn start_in_group(&self, launch: Launch, holder: &Container) -> Result<Container, Error> {
+        self.start_with(launch, Connection::Group(holder.clone())).await
+    }
+
     async fn start_with(&self, mut launch: Launch, connection: Connection) -> Result<Container, Error> {
         if trial::is_enabled() {
             let name = launch.name.clone();
@@ -211,8 +217,8 @@ impl Runtime {
             }
         }
 
-        let connected =
-            containers.iter().filter_map(|c| Some((c.key().to_owned(), c.address()?, c.identity())));
+        let attached = containers.iter().filter(|container| !container.is_member());
+        let connected = attached.filter_map(|c| Some((c.key().to_owned(), c.address()?, c.identity())));
         self.inner.wiring.restore(connected.collect());
 
         let keep: BTreeSet<String> = containers.iter().map(|c| c.key().to_owned()).collect();
@@ -244,7 +250,8 @@ impl Inner {
     async fn adopt(self: &Arc<Self>, key: &str) -> Option<Container> {
         let dir = self.folder(key);
         let order: ContainerConfig = serde_json::from_slice(&fs::read(dir.join(shim::ORDER)).ok()?).ok()?;
-        let remains = self.remains(key, order.id_base);
+        let own_ids = if order.holder.is_some() { None } else { order.id_base };
+        let remains = self.remains(key, own_ids);
         let link = match spawn::connect(&dir).await {
             Some((socket, buffer, snapshot)) => {
                 if !snapshot.started {

@@ -4,6 +4,7 @@ use super::{Error, Inner, io_error};
 use crate::cgroup;
 use crate::container::{Container, Link};
 use crate::exit;
+use crate::group::{FIRST_SIDECAR_ATTEMPT, Holder};
 use crate::host::nameservers;
 use crate::host_process;
 use crate::launch::{self, ContainerConfig, Launch, MountSource, ORDER_FORMAT, OWN_ADDRESS, UserNamespace};
@@ -14,6 +15,7 @@ use crate::seccomp;
 use crate::shim::protocol::{self, Verb};
 use crate::shim::{self, spawn};
 use crate::wiring::Attachment;
+use nodectl_model::routes::policy::Caller;
 use std::fs::{self, File};
 use std::io;
 use std::net::IpAddr;
@@ -31,6 +33,8 @@ const FILL_DEADLINE: Duration = Duration::from_secs(600);
 pub(super) enum Connection {
     Node,
     Offline(Option<crate::network::private::Port>),
+    /// That of this holder.
+    Group(Container),
 }
 
 impl Inner {
@@ -41,7 +45,12 @@ impl Inner {
     ) -> Result<Container, Error> {
         let key = format!("{}.{}", launch.instance, launch.attempt);
         let mut order = self.order(&launch, &key)?;
-        let locked = if order.options.is_guest { &[][..] } else { &order.mounts[..] };
+        if let Connection::Group(holder) = &connection {
+            order.holder = Some(Holder { pid: holder.pid(), start_time: holder.start_time() });
+            order.id_base = holder.id_base();
+        }
+        let locked =
+            if order.options.is_guest || order.holder.is_some() { &[][..] } else { &order.mounts[..] };
         let volumes = self.volume_locks.acquire(&self.config.run_dir, &launch.name, locked).await;
         let _volumes = volumes.map_err(|in_use| Error::Container {
             action: "start",
@@ -82,7 +91,7 @@ impl Inner {
     ) -> Result<Container, Error> {
         let failed =
             |reason: String| Error::Container { action: "start", name: launch.name.clone(), why: reason };
-        if launch.user_namespace == UserNamespace::Private {
+        if launch.user_namespace == UserNamespace::Private && order.holder.is_none() {
             if let Some(reason) = &self.no_idmap {
                 return Err(Error::NoIdMap { name: launch.name.clone(), why: reason.clone() });
             }
@@ -110,22 +119,11 @@ impl Inner {
             .unwrap_or_else(|_| Err("the host took too long".to_owned()))
             .map_err(&failed)?;
         let owner = (fills && order.identity().is_instance()).then(|| launch.name.clone());
-        let attachment = self.plug(&remains.key, snapshot.pid, connection, owner).await.map_err(&failed)?;
-        let address = attachment.map(|a| a.address);
-        if let Some(address) = address {
-            let identified = self.wiring.identify(&remains.key, address, order.identity()).await;
-            identified.map_err(|reason| failed(format!("could not apply its network policy: {reason}")))?;
-        }
-        if let Some(std::net::IpAddr::V4(gateway)) = attachment.map(|a| a.gateway)
-            && order.identity().project.is_some()
-        {
-            let pid = snapshot.pid;
-            let set_up =
-                tokio::task::spawn_blocking(move || crate::network::docker_resolver::set_up(pid, gateway));
-            if let Err(error) = set_up.await.unwrap_or_else(|panic| Err(panic.into())) {
-                tracing::warn!(%error, container = %launch.name, "could not serve DNS at 127.0.0.11");
-            }
-        }
+        let address = match connection {
+            Connection::Group(holder) => self.join(order, &holder).await,
+            connection => self.connect(order, &remains.key, snapshot.pid, connection, owner).await,
+        };
+        let address = address.map_err(&failed)?;
         let start = protocol::Start {
             hosts: hosts(&launch.hostname, address, &launch.hosts),
             address: address.map(|a| a.to_string()).unwrap_or_default(),
@@ -133,6 +131,44 @@ impl Inner {
         let link = Link::open(socket, buffer, true, remains.clone());
         link.send_request(Verb::Start(start)).await.map_err(&failed)?;
         Ok(Container::new(self.clone(), order.clone(), remains.clone(), &snapshot, address, link))
+    }
+
+    /// Gives the container a network of its own, and returns its address.
+    async fn connect(
+        &self,
+        order: &ContainerConfig,
+        key: &str,
+        pid: i32,
+        connection: Connection,
+        owner: Option<String>,
+    ) -> Result<Option<IpAddr>, String> {
+        let Some(attachment) = self.plug(key, pid, connection, owner).await? else { return Ok(None) };
+        self.identify(key, attachment.address, order.identity()).await?;
+
+        if let IpAddr::V4(gateway) = attachment.gateway
+            && order.identity().project.is_some()
+        {
+            let set_up =
+                tokio::task::spawn_blocking(move || crate::network::docker_resolver::set_up(pid, gateway));
+            if let Err(error) = set_up.await.unwrap_or_else(|panic| Err(panic.into())) {
+                tracing::warn!(%error, container = %order.name, "could not serve DNS at 127.0.0.11");
+            }
+        }
+        Ok(Some(attachment.address))
+    }
+
+    /// Returns the address of a member. The end of the instance's previous attempt has marked it as draining.
+    async fn join(&self, order: &ContainerConfig, holder: &Container) -> Result<Option<IpAddr>, String> {
+        let Some(address) = holder.address() else { return Ok(None) };
+        if (2..FIRST_SIDECAR_ATTEMPT).contains(&order.attempt) {
+            self.identify(holder.key(), address, holder.identity()).await?;
+        }
+        Ok(Some(address))
+    }
+
+    async fn identify(&self, key: &str, address: IpAddr, caller: Caller) -> Result<(), String> {
+        let identified = self.wiring.identify(key, address, caller).await;
+        identified.map_err(|reason| format!("could not apply its network policy: {reason}"))
     }
 
     async fn plug(
@@ -192,6 +228,7 @@ impl Inner {
             resources: launch.resources,
             read_only_root: launch.read_only_root,
             id_base: None,
+            holder: None,
             stop_signal: launch.stop.signal.or(image_signal).unwrap_or(libc::SIGTERM),
             stop_grace_ms: u64::try_from(launch.stop.grace.as_millis()).unwrap_or(u64::MAX),
             resolv_conf: nameservers::resolv_conf(

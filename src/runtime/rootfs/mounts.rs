@@ -10,6 +10,7 @@
 //! `volume_content` provides a volume's initial content, and `sync` keeps one up to date with a read-only seed.
 //! `volumes` manages ownership and lifecycle.
 
+use crate::group::Namespaces;
 use crate::host::sys;
 use crate::launch::{Mount, MountSource, MountedFile};
 use crate::rootfs::layer_files::{self, path_in_root};
@@ -123,7 +124,7 @@ fn open_one<'a>(mount: &'a Mount, in_root: Option<&'a Path>) -> Result<Opened<'a
         MountSource::Host { path } => {
             Some(open_host_path(path).map_err(io_error(format!("open the host path {}", path.display())))?)
         }
-        MountSource::Tmpfs { .. } | MountSource::Files { .. } => None,
+        MountSource::Tmpfs { .. } | MountSource::Files { .. } | MountSource::Holder { .. } => None,
     };
 
     Ok(Opened { mount, source, in_root, synced_with: None, secrets: Vec::new(), covered: None })
@@ -366,6 +367,16 @@ impl Opened<'_> {
         Ok(rustix::fs::openat2(dir, part, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?)
     }
 
+    /// Opens a source that is a mount of the container's holder.
+    pub(crate) fn open_in_holder(&mut self, holder: &Namespaces) -> Result<(), Error> {
+        let mount = self.mount;
+        if let MountSource::Holder { path } = &mount.source {
+            let tree = holder.open_mount(path);
+            self.source = Some(tree.map_err(io_error(format!("open the shared mount for {}", mount.path)))?);
+        }
+        Ok(())
+    }
+
     /// Opens a source that lies in the container's root. Call before other mounts hide it.
     pub(crate) fn open_in_root(
         &mut self,
@@ -462,7 +473,13 @@ impl Opened<'_> {
                     .map_err(io_error(format!("prepare the host path for {path}")))?;
                 tree
             }
-            (_, None) => unreachable!("volumes and host paths are open"),
+            (MountSource::Holder { .. }, Some(tree)) => {
+                // The holder has the same user ids.
+                sys::mount_setattr(&tree, bind_attributes, None)
+                    .map_err(io_error(format!("prepare the shared mount for {path}")))?;
+                tree
+            }
+            (_, None) => unreachable!("volumes, host paths and a holder's mounts are open"),
         };
 
         let is_dir = sys::fd_path(&tree).is_dir();

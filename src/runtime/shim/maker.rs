@@ -13,6 +13,7 @@ use crate::cgroup::v1;
 use crate::create::bundle::{self, Bundle};
 use crate::create::inside::Inside;
 use crate::create::spec::{self, Groups, Scene};
+use crate::group::Namespaces;
 use crate::host::sys;
 use crate::launch::ContainerConfig;
 use crate::rootfs::rootdir::{self, Root};
@@ -36,10 +37,15 @@ pub(super) fn make(
     let Outputs { stdout, stderr, executing } = outputs;
     let owner = order.id_base.unwrap_or(0);
     rootdir::leave_host_mounts()?;
-    let userns = order.id_base.map(rootdir::user_namespace).transpose()?;
+    let holder = order.holder.map(|holder| holder.open()).transpose();
+    let holder = holder.map_err(io_error("open its instance's namespaces"))?;
+    let userns = user_namespace(order, holder.as_ref())?;
     let layers = rootdir::open_layers(&order.layers, userns.as_ref())?;
     let scratch = rootdir::open_scratch(&order.scratch, &layers, owner)?;
     let mut volumes = mounts::open(&order.mounts, &order.layers)?;
+    if let Some(holder) = &holder {
+        volumes.iter_mut().try_for_each(|mount| mount.open_in_holder(holder))?;
+    }
     let place = stage.attach()?;
     let rootfs = rootdir::mount_overlay(&place, &layers, &scratch)?;
     drop((layers, scratch));
@@ -99,6 +105,7 @@ pub(super) fn make(
         rootfs: &rootfs,
         identity: &identity,
         user_namespace: userns.as_ref().map(sys::fd_path),
+        network_namespace: holder.as_ref().map(|holder| sys::fd_path(&holder.network)),
         max_open_files: max_open_files(),
         oom_score_adj: oom_score_adj(),
         groups: groups(order, stage, &place)?,
@@ -125,6 +132,16 @@ pub(super) fn make(
         v1::leave(&order.cgroup);
     }
     Ok(pid)
+}
+
+/// `None` is the host's.
+fn user_namespace(order: &ContainerConfig, holder: Option<&Namespaces>) -> Result<Option<OwnedFd>, Error> {
+    let Some(base) = order.id_base else { return Ok(None) };
+    let namespace = match holder {
+        Some(holder) => holder.user.try_clone().map_err(io_error("open its instance's user namespace"))?,
+        None => rootdir::user_namespace(base)?,
+    };
+    Ok(Some(namespace))
 }
 
 /// Whether the container's init broadcasts the stop signal. Procfiles are written for Heroku, which does so.
