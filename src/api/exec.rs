@@ -16,6 +16,7 @@ use tonic::Status;
 pub(crate) fn request(instance: InstanceId, start: v1::ExecStart) -> ExecRequest {
     ExecRequest {
         instance,
+        sidecar: Some(start.sidecar).filter(|name| !name.is_empty()),
         command: start.command,
         terminal: start.terminal,
         size: start.size.map(terminal_size),

@@ -13,10 +13,11 @@ use nodectl_model::app::config::Config;
 use nodectl_model::app::network::NetworkSpec;
 use nodectl_model::app::placement::Placement;
 use nodectl_model::app::secret::SecretRef;
+use nodectl_model::app::sidecar::Sidecar;
 use nodectl_model::app::volume::{Mount, Source};
 use nodectl_model::app::{AppSpec, DeployPolicy, ProcessSpec, RouteSpec};
 use nodectl_model::forge::{PREVIEWS, setting_key};
-use nodectl_model::ids::{AppKey, ProcessName, SecretName};
+use nodectl_model::ids::{AppKey, SecretName};
 use nodectl_model::project::{main_process, public_process};
 use nodectl_model::routes::options::{RouteOptions, TlsMode};
 use nodectl_model::routes::path_matches;
@@ -85,18 +86,18 @@ impl<'a> Confinement<'a> {
     /// no manifest.
     pub fn template(&self) -> Option<AppSpec> {
         let original = self.original?;
-        let mut processes = original.processes.clone();
-        for process in processes.values_mut() {
+        let mut bare = AppSpec { processes: original.processes.clone(), ..AppSpec::default() };
+        bare.for_each_process(|process| {
             process.env.retain(|name, _| name.starts_with("NODECTL_"));
             process.container.files.clear();
-        }
+        });
 
         // A header that the proxy adds may be a credential.
         let (mut routes, tcp) = (original.routes.clone(), original.tcp.clone());
         for route in &mut routes {
             Arc::make_mut(&mut route.options).request_headers.clear();
         }
-        Some(AppSpec { processes, routes, tcp, network: original.network.clone(), ..AppSpec::default() })
+        Some(AppSpec { routes, tcp, network: original.network.clone(), ..bare })
     }
 
     /// Replaces `spec`, and returns a note for each thing that it loses.
@@ -126,7 +127,8 @@ impl<'a> Confinement<'a> {
 
         let mut processes = BTreeMap::new();
         for (name, process) in &spec.processes {
-            processes.insert(name.clone(), self.process(name, process, &mut omitted));
+            let original = self.original.and_then(|spec| spec.processes.get(name));
+            processes.insert(name.clone(), self.process(process, original, &mut omitted));
         }
 
         // A rollout holds its tenant's slot for pull requests.
@@ -160,11 +162,10 @@ impl<'a> Confinement<'a> {
 
     fn process(
         &self,
-        name: &ProcessName,
         wanted: &ProcessSpec,
+        original: Option<&ProcessSpec>,
         omitted: &mut BTreeSet<String>,
     ) -> ProcessSpec {
-        let original = self.original.and_then(|spec| spec.processes.get(name));
         let (mut secrets, mut secret_files) = (wanted.secrets.clone(), wanted.secret_files.clone());
         secrets.retain(|_, secret| self.keeps_secret(&secret.name, omitted));
         secret_files.retain(|file| self.keeps_secret(&file.secret.name, omitted));
@@ -216,8 +217,33 @@ impl<'a> Confinement<'a> {
             uptests: wanted.uptests.clone(),
             autoscale: can_sleep.then(|| self.sleep_policy(wanted)),
             priority: Some(nodectl_model::app::priority::LOW),
+            sidecars: wanted.sidecars.iter().filter_map(|sidecar| self.sidecar(sidecar, omitted)).collect(),
             ..ProcessSpec::default()
         }
+    }
+
+    /// A sidecar has the limits of a process. Its image must be from a repository that the original's sidecars use,
+    /// because a pull request could otherwise read any image that the tenant may pull.
+    fn sidecar(&self, wanted: &Sidecar, omitted: &mut BTreeSet<String>) -> Option<Sidecar> {
+        let processes = self.original.into_iter().flat_map(|spec| spec.processes.values());
+        let originals: Vec<&Sidecar> = processes.flat_map(|process| &process.sidecars).collect();
+        if let Some(image) = &wanted.image {
+            let mut known = originals.iter().filter_map(|sidecar| sidecar.image.as_ref());
+            if !known.any(|known| known.repository() == image.repository()) {
+                omitted.insert(format!(
+                    "the sidecar {}, whose image no sidecar of its original has",
+                    wanted.name
+                ));
+                return None;
+            }
+        }
+
+        let original = originals.iter().find(|it| it.name == wanted.name).map(|it| &it.process);
+        let confined = self.process(&wanted.process, original, omitted);
+        // These are its process's.
+        let process =
+            ProcessSpec { placement: Placement::default(), autoscale: None, priority: None, ..confined };
+        Some(Sidecar { process, ..wanted.clone() })
     }
 
     fn sleep_policy(&self, wanted: &ProcessSpec) -> AutoscaleSpec {
@@ -368,7 +394,7 @@ mod tests {
     use super::*;
     use crate::records::PreviewOptions;
     use nodectl_model::app::UserNamespace;
-    use nodectl_model::ids::{AppName, ConfigSetName, TenantName};
+    use nodectl_model::ids::{AppName, ConfigSetName, ProcessName, TenantName};
     use nodectl_model::manifest;
 
     const PRODUCTION: &str = r#"

@@ -26,6 +26,7 @@ const LINE_OVERHEAD: usize = 12;
 /// The container that wrote a line, or that served a request.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Source {
+    /// `PROCESS.SIDECAR` for a sidecar.
     #[prost(string, tag = "1")]
     pub process: String,
     #[prost(uint32, tag = "2")]

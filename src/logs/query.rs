@@ -14,6 +14,8 @@ pub struct Query {
     /// Read the copy of the node with this `ID.NAME` instead of the node's own lines.
     pub copy_of: Option<String>,
     pub process: Option<String>,
+    /// Only this sidecar's lines, or with an empty name those of no sidecar.
+    pub sidecar: Option<String>,
     pub slot: Option<u32>,
     pub instance: Option<u64>,
     pub release: Option<u64>,
@@ -42,7 +44,9 @@ pub struct RequestFilter {
 
 impl Query {
     pub fn selects(&self, source: &Source) -> bool {
-        self.process.as_ref().is_none_or(|process| *process == source.process)
+        let (process, sidecar) = source.process.split_once('.').unwrap_or((source.process.as_str(), ""));
+        self.process.as_ref().is_none_or(|wanted| wanted == process)
+            && self.sidecar.as_ref().is_none_or(|wanted| wanted == sidecar)
             && self.slot.is_none_or(|slot| slot == source.slot)
             && self.instance.is_none_or(|instance| instance == source.instance)
             && self.release.is_none_or(|release| release == source.release)

@@ -97,6 +97,8 @@ pub struct Observed {
     pub log_tail: Vec<String>,
     /// The layers of its earlier attempts that the node keeps, and those from which its volumes took files.
     pub kept_layers: Vec<crate::app::volume::layer_files::KeptLayer>,
+    /// In the manifest's order; empty while none of them exists.
+    pub sidecars: Vec<crate::app::sidecar::SidecarStatus>,
 }
 
 impl Observed {

@@ -44,6 +44,9 @@ pub struct Task {
     /// The part of the memory limit that placement counts; `None` is all of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_reservation_bytes: Option<u64>,
+    /// The memory limits of its sidecars together; `None` if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sidecar_memory_bytes: Option<u64>,
     pub retries: u32,
     /// The volumes of the app that it mounts, such as `data.1`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -150,12 +153,16 @@ impl Task {
 
     /// The memory that counts against a quota. The limit of a build is a ceiling that few builds reach.
     pub fn reserved_bytes(&self) -> u64 {
-        if self.kind == Kind::Build { 0 } else { self.limits.memory_bytes }
+        if self.kind == Kind::Build { 0 } else { self.with_sidecars(self.limits.memory_bytes) }
     }
 
     /// The memory held back from other tasks on its node.
     pub fn placed_bytes(&self) -> u64 {
-        self.memory_reservation_bytes.unwrap_or(self.reserved_bytes())
+        self.memory_reservation_bytes.map_or(self.reserved_bytes(), |bytes| self.with_sidecars(bytes))
+    }
+
+    fn with_sidecars(&self, memory_bytes: u64) -> u64 {
+        memory_bytes.saturating_add(self.sidecar_memory_bytes.unwrap_or(0))
     }
 
     pub fn end(&mut self, outcome: Outcome, now_ms: u64) {

@@ -255,6 +255,8 @@ pub struct LogQuery {
     pub follow: bool,
     /// Includes the instance's earlier attempts; otherwise only the last attempt.
     pub earlier_attempts: bool,
+    /// Reads this sidecar's log instead of the process's.
+    pub sidecar: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -279,6 +281,8 @@ pub struct LogLine {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExecRequest {
     pub instance: InstanceId,
+    /// `None` is the process's own container.
+    pub sidecar: Option<String>,
     pub command: Vec<String>,
     pub terminal: bool,
     /// Rows and columns, with a terminal.

@@ -133,6 +133,7 @@ impl v1::machine_server::Machine for Machine {
             since_unix_nanos: message.since_unix_nanos,
             follow: message.follow,
             earlier_attempts: message.earlier_attempts,
+            sidecar: message.sidecar,
         };
         let log = self.host.log(InstanceId(message.instance), query).await.map_err(Fault::from)?;
         let pieces = log.map(|item| item.map(piece).map_err(|error| Status::from(Fault::from(error))));

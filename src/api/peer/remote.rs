@@ -157,6 +157,7 @@ impl NodeCalls for Remote {
             since_unix_nanos: query.since_unix_nanos,
             follow: query.follow,
             earlier_attempts: query.earlier_attempts,
+            sidecar: query.sidecar,
         };
         let pieces = self.within(ANSWER_WITHIN, client.log(request)).await?;
         let this = self.clone();
@@ -176,6 +177,7 @@ impl NodeCalls for Remote {
         let start = v1::MachineExecStart {
             instance: request.instance.0,
             what: Some(v1::ExecStart {
+                sidecar: request.sidecar.unwrap_or_default(),
                 command: request.command,
                 terminal: request.terminal,
                 size: request

@@ -37,9 +37,11 @@ impl Api {
             let variant =
                 if is_unlisted { image } else { spec.images.get(without_cpu_variant(&node.platform))? };
             let present = state.images_run_on(id);
-            let needed = std::iter::once(variant).chain(&spec.stored_files);
+            let mut needed = BTreeSet::from([variant]);
+            needed.extend(&spec.stored_files);
+            needed.extend(spec.sidecar_images().filter_map(|image| image.digest_for(&node.platform)));
             Some(Vec::from_iter(
-                needed.filter(|image| !present.contains(*image)).map(|image| (id, image.clone())),
+                needed.into_iter().filter(|image| !present.contains(*image)).map(|image| (id, image.clone())),
             ))
         };
         let missing: Vec<(NodeId, Digest)> = nodes.into_iter().filter_map(missing_on).flatten().collect();

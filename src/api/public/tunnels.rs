@@ -100,6 +100,7 @@ impl Api {
     ) -> Result<Session, Fault> {
         let request = ExecRequest {
             instance: instance.id,
+            sidecar: None,
             // An empty program marks a built-in command.
             command: vec![String::new(), builtin.to_owned(), argument.to_owned()],
             terminal: false,

@@ -118,6 +118,11 @@ fn without_variables(spec: &AppSpec) -> AppSpec {
         process.env.clear();
         process.secrets.clear();
         process.secret_files.clear();
+        for sidecar in &mut process.sidecars {
+            sidecar.process.env.clear();
+            sidecar.process.secrets.clear();
+            sidecar.process.secret_files.clear();
+        }
     }
     spec
 }

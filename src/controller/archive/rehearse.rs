@@ -239,7 +239,8 @@ fn notice(deployment: &Deployment, message: String) -> Notice {
     Notice { kind: EventKind::DeploymentAdvanced, fact: None, ..super::notice(&deployment.app, message) }
 }
 
-/// The command starts as the real one will, but without volumes or writable host paths. It may use their paths.
+/// The command starts as the real one will, but without sidecars, volumes or writable host paths. It may use their
+/// paths.
 fn without_production_files(state: &ClusterState, release: &Release, command: &ProcessSpec) -> ProcessSpec {
     let access = state.release_command_access(release).filter(|access| !access.mounted.is_empty());
     let mut process = access.map_or_else(|| command.clone(), |access| access.apply_to(command));
@@ -248,5 +249,7 @@ fn without_production_files(state: &ClusterState, release: &Release, command: &P
         guest.refusal.clear();
     }
     process.mounts.retain(|mount| mount.read_only || !matches!(mount.source, Source::Host { .. }));
+    // A database's proxy leads to production, whatever the variables say.
+    process.sidecars.clear();
     process
 }

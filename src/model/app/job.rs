@@ -88,9 +88,12 @@ impl CatchUp {
 }
 
 impl AppSpec {
-    /// The container settings of the processes and of the jobs.
+    /// The container settings of the processes, of the jobs, and of the sidecars of both.
     pub fn all_processes(&self) -> impl Iterator<Item = &ProcessSpec> {
-        self.processes.values().chain(self.jobs.iter().map(|job| &job.process))
+        self.processes
+            .values()
+            .chain(self.jobs.iter().map(|job| &job.process))
+            .flat_map(ProcessSpec::containers)
     }
 }
 

@@ -24,6 +24,7 @@ pub mod rollback;
 mod route_change;
 mod scheduling;
 pub mod secret;
+pub mod sidecar;
 pub mod uptest;
 pub mod variants;
 pub mod volume;
@@ -204,6 +205,8 @@ pub struct ProcessSpec {
     pub schedule: Vec<schedule::Window>,
     /// `None` is [`priority::NORMAL`], or [`priority::LOW`] for a job.
     pub priority: Option<u32>,
+    /// In the order in which they start.
+    pub sidecars: Vec<sidecar::Sidecar>,
 }
 
 impl Default for ProcessSpec {
@@ -234,27 +237,33 @@ impl Default for ProcessSpec {
             autoscale: None,
             schedule: Vec::new(),
             priority: None,
+            sidecars: Vec::new(),
         }
     }
 }
 
 impl ProcessSpec {
-    /// The resources that one instance reserves on its node.
+    /// The resources that one instance reserves on its node, with its sidecars.
     pub fn need(&self) -> Resources {
         let disk = self.mounts.iter().map(|mount| match mount.source {
             Source::Volume { size_bytes, .. } => size_bytes.unwrap_or(0),
             Source::Shared { .. } | Source::Tmpfs { .. } | Source::Host { .. } => 0,
         });
         let disk_bytes = disk.fold(0, u64::saturating_add);
+        let memory_bytes = self.peak(Self::reserved_memory_bytes);
+        Resources { cpu_milli: self.total_cpu_milli(), memory_bytes, disk_bytes }
+    }
+
+    /// The part of its own container's limit that is reserved.
+    fn reserved_memory_bytes(&self) -> u64 {
         let reserved = self.container.memory_reservation_bytes.or(self.default_reservation_bytes());
-        let reserved = reserved.unwrap_or(self.memory_bytes);
-        Resources { cpu_milli: self.cpu_milli, memory_bytes: reserved.min(self.memory_bytes), disk_bytes }
+        reserved.unwrap_or(self.memory_bytes).min(self.memory_bytes)
     }
 
     /// The default limit of a one-off command. A command reserves all of its limit, for which a node may have no
     /// room if the process itself reserves less.
     pub fn command_memory_bytes(&self) -> u64 {
-        self.need().memory_bytes.max(512 << 20).min(self.memory_bytes)
+        self.reserved_memory_bytes().max(512 << 20).min(self.memory_bytes)
     }
 
     /// The names of the persistent volumes that each instance has for itself.

@@ -3,7 +3,7 @@
 use super::AppSpec;
 use super::variants::{Platforms, without_cpu_variant};
 use crate::ClusterState;
-use crate::cluster::node::NodeStatus;
+use crate::cluster::node::{Node, NodeStatus};
 use crate::command::{ImageRecord, Rejection};
 use crate::ids::{AppKey, AppName, TenantName};
 use std::collections::BTreeSet;
@@ -67,6 +67,35 @@ pub fn check_platform(state: &ClusterState, name: &str, record: &ImageRecord) ->
         "image {name} is {platform}, this cluster's nodes are {}: build or load it for one of those",
         nodes.join(", ")
     )))
+}
+
+/// Checks that a sidecar's image runs on every node that its process may be placed on.
+pub fn check_sidecar_platforms(state: &ClusterState, spec: &AppSpec) -> Result<(), Rejection> {
+    let runs_app = |node: &Node| spec.images.is_empty() || Platforms::Listed(&spec.images).include(node);
+    for process in spec.all_processes() {
+        let placement = &process.placement;
+        let is_eligible = |node: &Node| {
+            !node.witness
+                && runs_app(node)
+                && placement.pool.has(node)
+                && placement.constraints.iter().all(|rule| rule.holds(node))
+        };
+
+        let images = process.sidecars.iter().filter_map(|sidecar| sidecar.image.as_ref());
+        for image in images.filter(|image| !image.platforms.is_empty()) {
+            let platforms = Platforms::Listed(&image.platforms);
+            if let Some(node) =
+                state.nodes.values().find(|node| is_eligible(node) && !platforms.include(node))
+            {
+                return Err(Rejection::Conflict(format!(
+                    "the sidecar image {} is for {platforms}, but node {} is {}: use an image for that too, or keep \
+                     the process off such nodes with `where`",
+                    image.name, node.name, node.platform
+                )));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// `spec` without its dependencies on `pending`, the apps that a plan assumes to be deployed first.

@@ -102,10 +102,13 @@ impl Release {
         self.runtime_images().chain(source)
     }
 
-    /// Its image, the variants of that image, and its stored files.
+    /// Its image, the variants of that image, its stored files and the images of its sidecars.
     pub fn runtime_images(&self) -> impl Iterator<Item = &Digest> {
         let variants = self.spec.images.values().filter(|image| **image != self.image);
-        std::iter::once(&self.image).chain(variants).chain(&self.spec.stored_files)
+        std::iter::once(&self.image)
+            .chain(variants)
+            .chain(&self.spec.stored_files)
+            .chain(self.spec.sidecar_digests())
     }
 }
 
@@ -126,13 +129,16 @@ impl ClusterState {
         self.nodes.get(&node).map_or(&release.image, |node| release.image_for(&node.platform))
     }
 
-    /// The images that the node needs to run the release: its variant, and the stored files.
+    /// The images that the node needs to run the release: its variant, the stored files and the sidecars' images.
     pub fn images_on<'a>(
         &self,
         release: &'a Release,
         node: NodeId,
     ) -> impl Iterator<Item = &'a Digest> + use<'a> {
-        std::iter::once(self.image_on(release, node)).chain(&release.spec.stored_files)
+        let platform = self.nodes.get(&node).map_or("", |node| node.platform.as_str());
+        let sidecars = release.spec.sidecar_images().filter_map(|image| image.digest_for(platform));
+        let sidecars: BTreeSet<&'a Digest> = sidecars.collect();
+        std::iter::once(self.image_on(release, node)).chain(&release.spec.stored_files).chain(sidecars)
     }
 }
 

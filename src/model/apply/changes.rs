@@ -289,6 +289,16 @@ impl ClusterState {
             event.node = Some(node);
         }
 
+        for (sidecar, before) in seen.sidecars.iter().zip(&old.observed.sidecars) {
+            if let Some(exit) = sidecar.last_exit.as_ref().filter(|_| sidecar.restarts > before.restarts) {
+                let text = format!("sidecar {} is restarted: {exit}", sidecar.name);
+                let event = fx.event(EventKind::InstancePhase, Some(&old.app), old.name(), text);
+                event.fact = Some(Fact::Other);
+                event.instance = Some(old.id);
+                event.node = Some(node);
+            }
+        }
+
         self.record_kept_layers(fx, &old, &seen.kept_layers);
         let mut instance = Instance::clone(&old);
         instance.observed = seen.clone();

@@ -116,6 +116,7 @@ fn process_feature(process: &ProcessSpec) -> Option<&'static str> {
         (process.stop.pre_stop.is_some(), "pre_stop commands"),
         (process.autoscale.as_ref().is_some_and(|policy| policy.command.is_some()), "autoscaling commands"),
         (process.uptests.is_some(), "uptests"),
+        (!process.sidecars.is_empty(), "sidecars"),
         (!container.public_udp.is_empty(), "UDP ports"),
         // A host process gets a port of its own.
         (

@@ -27,6 +27,7 @@ pub(super) fn sole_release(
         watched_until_unix_ms: watched_until.map_or(0, |end| end.unix_ms),
         is_self_contained: process.mounts.is_empty()
             && process.container.files.is_empty()
-            && process.secret_files.is_empty(),
+            && process.secret_files.is_empty()
+            && process.sidecars.is_empty(),
     })
 }

@@ -353,6 +353,10 @@ fn without_secrets(spec: &AppSpec) -> BTreeMap<ProcessName, ProcessSpec> {
     for process in processes.values_mut() {
         process.secrets.clear();
         process.secret_files.clear();
+        for sidecar in &mut process.sidecars {
+            sidecar.process.secrets.clear();
+            sidecar.process.secret_files.clear();
+        }
     }
     processes
 }

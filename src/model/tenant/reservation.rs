@@ -26,8 +26,8 @@ impl Reservation {
     pub fn of(process: &ProcessSpec, count: u32) -> Self {
         let instances = u64::from(count);
         Self {
-            cpu_milli: process.cpu_milli.saturating_mul(instances),
-            memory_bytes: process.memory_bytes.saturating_mul(instances),
+            cpu_milli: process.total_cpu_milli().saturating_mul(instances),
+            memory_bytes: process.total_memory_bytes().saturating_mul(instances),
             instances,
             ..Self::default()
         }

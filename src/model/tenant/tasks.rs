@@ -72,7 +72,8 @@ impl ClusterState {
         for (path, record) in self.settings_under(&format!("{ACTIVE_PREFIX}{tenant}/")) {
             let key = JobKey::parse(&format!("{tenant}/{path}"));
             let Some((key, run)) = key.zip(record.readable(&JOB_RUN)) else { continue };
-            let bytes = self.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.memory_bytes);
+            let bytes =
+                self.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.total_memory_bytes());
             total = run.running_tasks().fold(total, |total, _| total.plus(Reservation::of_task(bytes)));
         }
 

@@ -240,6 +240,7 @@ impl From<&ProcessSpec> for v1::ProcessSpec {
             uptests: process.uptests.as_ref().map(Into::into),
             autoscale: process.autoscale.as_ref().map(Into::into),
             schedule: process.schedule.iter().map(Into::into).collect(),
+            sidecars: process.sidecars.iter().map(Into::into).collect(),
             priority: process.priority,
         }
     }
@@ -280,6 +281,7 @@ impl TryFrom<v1::ProcessSpec> for ProcessSpec {
             uptests: process.uptests.map(TryInto::try_into).transpose().within("uptests")?,
             autoscale: process.autoscale.map(TryInto::try_into).transpose().within("autoscale")?,
             schedule: process.schedule.into_iter().map(Into::into).collect(),
+            sidecars: list(process.sidecars, "sidecars")?,
             priority: process.priority,
         })
     }

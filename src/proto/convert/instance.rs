@@ -1,7 +1,7 @@
 //! Protobuf conversions for desired and observed instance state.
 
 use super::reason::{message_from_wire, reasons_to_wire};
-use super::{Error, Within, known, ms, name, node_id, required, timestamp};
+use super::{Error, Within, known, list, ms, name, node_id, required, timestamp};
 use crate::v1;
 use nodectl_model::ids::{InstanceId, ProcessName, ReleaseNumber};
 use nodectl_model::instance::{Cause, Desired, Exit, Instance, Observed, Phase};
@@ -125,6 +125,7 @@ impl From<&Observed> for v1::Observed {
             failures: seen.failures,
             log_tail: seen.log_tail.clone(),
             kept_layers: seen.kept_layers.iter().map(Into::into).collect(),
+            sidecars: seen.sidecars.iter().map(Into::into).collect(),
         }
     }
 }
@@ -156,6 +157,7 @@ impl TryFrom<v1::Observed> for Observed {
             failures: seen.failures,
             log_tail: seen.log_tail,
             kept_layers: seen.kept_layers.into_iter().map(Into::into).collect(),
+            sidecars: list(seen.sidecars, "sidecars")?,
         })
     }
 }

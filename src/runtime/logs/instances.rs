@@ -1,6 +1,7 @@
 //! Lists the instances with local logs and locates an instance's part of its slot's log.
 
 use super::{FileName, files};
+use nodectl_model::app::sidecar::split_log_name;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -14,14 +15,15 @@ pub struct Source {
     pub slot: u32,
 }
 
-/// An app's instances with retained logs, including removed instances, oldest first.
+/// An app's instances with retained logs, including removed instances, oldest first. Each sidecar repeats its instance.
 pub fn sources(data_dir: &Path, app: &str) -> Vec<Source> {
     let mut found = Vec::new();
     for (process, slot, dir) in slots(&data_dir.join("logs").join(app)) {
         let mut seen = BTreeSet::new();
         for file in files(&dir) {
             if let Some((instance, _)) = parse_key(&file.key).filter(|(instance, _)| seen.insert(*instance)) {
-                found.push(Source { start_ms: file.start_ms, instance, process: process.clone(), slot });
+                let process = split_log_name(&process).0.to_owned();
+                found.push(Source { start_ms: file.start_ms, instance, process, slot });
             }
         }
     }
@@ -30,12 +32,14 @@ pub fn sources(data_dir: &Path, app: &str) -> Vec<Source> {
     found
 }
 
-/// The log directory of `instance`; `None` until it has written a line.
-pub fn dir_of(data_dir: &Path, instance: u64) -> Option<PathBuf> {
+/// The log directory of `instance`, or of its `sidecar`; `None` until that has written a line.
+pub fn dir_of(data_dir: &Path, instance: u64, sidecar: Option<&str>) -> Option<PathBuf> {
     let apps = std::fs::read_dir(data_dir.join("logs")).into_iter().flatten().flatten();
     let mut slots = apps.flat_map(|app| slots(&app.path()));
     let is_its = |file: &FileName| parse_key(&file.key).is_some_and(|(found, _)| found == instance);
-    slots.find(|(_, _, dir)| files(dir).iter().any(is_its)).map(|(_, _, dir)| dir)
+    let found =
+        slots.find(|(name, _, dir)| split_log_name(name).1 == sidecar && files(dir).iter().any(is_its));
+    found.map(|(_, _, dir)| dir)
 }
 
 /// Lists (process, slot, directory) below an app's log directory.

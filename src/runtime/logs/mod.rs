@@ -8,7 +8,8 @@
 //! files sort by age. Rotation starts a new file and never renames, so a reader just continues with the next
 //! file.
 //!
-//! Outside the default tenant, the app's part of the name is `APP.TENANT`: `shop.billing/web.1`.
+//! Outside the default tenant, the app's part of the name is `APP.TENANT`: `shop.billing/web.1`. A sidecar has a
+//! directory of its own, as if it were the process `PROCESS.SIDECAR`: `shop/web.pool.1`.
 
 pub mod format;
 mod instances;

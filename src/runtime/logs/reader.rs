@@ -34,6 +34,7 @@ pub struct Reader {
 struct InstanceFilter {
     data_dir: PathBuf,
     instance: u64,
+    sidecar: Option<String>,
     /// Earlier attempts are skipped; `None` until the first listing finds the latest attempt.
     from_attempt: Option<u32>,
 }
@@ -49,16 +50,28 @@ impl Reader {
         let only = InstanceFilter {
             data_dir: data_dir.to_owned(),
             instance,
+            sidecar: None,
             from_attempt: earlier_attempts.then_some(0),
         };
         Self { dir: PathBuf::new(), at: None, torn: Vec::new(), only: Some(only) }
+    }
+
+    /// Reads the logs of an instance's sidecar, across its restarts.
+    pub fn of_sidecar(data_dir: &Path, instance: u64, sidecar: &str) -> Self {
+        let mut reader = Self::of_instance(data_dir, instance, true);
+        if let Some(only) = &mut reader.only {
+            only.sidecar = Some(sidecar.to_owned());
+        }
+        reader
     }
 
     /// The files to read, oldest first.
     fn files(&mut self) -> Vec<FileName> {
         let Some(only) = self.only.as_mut() else { return files(&self.dir) };
         if self.dir.as_os_str().is_empty() {
-            let Some(dir) = dir_of(&only.data_dir, only.instance) else { return Vec::new() };
+            let Some(dir) = dir_of(&only.data_dir, only.instance, only.sidecar.as_deref()) else {
+                return Vec::new();
+            };
             self.dir = dir;
         }
 

@@ -321,7 +321,7 @@ fn start_tasks(
         // The node may have been the cause.
         needs.avoided.extend(failed.map(RunTask::node));
 
-        match new_task(context, draft, run, *slot, attempt, &needs, spec.process.memory_bytes) {
+        match new_task(context, draft, run, *slot, attempt, &needs, spec.process.total_memory_bytes()) {
             Ok(task) => {
                 if let Some(failed) = failed {
                     let cause = describe(context.state, draft, failed);

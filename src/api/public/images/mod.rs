@@ -231,7 +231,10 @@ fn nameless(state: &ClusterState, scope: &ImageScope) -> BTreeMap<Digest, String
 fn users(state: &ClusterState, scope: &ImageScope) -> BTreeMap<Digest, Vec<String>> {
     let mut newest = BTreeMap::new();
     for release in apps(state, scope).flat_map(|app| state.releases_of(&app.key)) {
-        for image in std::iter::once(&release.image).chain(&release.spec.stored_files) {
+        for image in std::iter::once(&release.image)
+            .chain(&release.spec.stored_files)
+            .chain(release.spec.sidecar_digests())
+        {
             newest.insert((image.clone(), release.app.app.clone()), release.number);
         }
     }

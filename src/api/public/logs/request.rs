@@ -33,6 +33,7 @@ impl Api {
         let query = Query {
             app: app.dotted(),
             process: target.process.as_ref().map(ToString::to_string),
+            sidecar: Some(request.sidecar.clone()).filter(|name| !name.is_empty()),
             slot: target.slot,
             release: request.release,
             created_ms: created_ms(&state, &app),
@@ -73,6 +74,7 @@ impl Api {
         let query = Query {
             app: instance.app.dotted(),
             instance: Some(instance.id.0),
+            sidecar: Some(wanted.sidecar.clone().unwrap_or_default()),
             created_ms: created_ms(state, &instance.app),
             since_nanos: wanted.since_unix_nanos.unwrap_or(0),
             tail: Some(Tail { lines, scope: TailScope::All }),

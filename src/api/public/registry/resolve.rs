@@ -12,6 +12,7 @@ use nodectl_base::fair_queue::TRANSFERS;
 use nodectl_images::name::ImageName;
 use nodectl_images::{Pin, Platform};
 use nodectl_model::app::Release;
+use nodectl_model::app::sidecar::SidecarImage;
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::Digest;
 use nodectl_proto::backup::layout::CLUSTER_REPOSITORY;
@@ -51,6 +52,17 @@ impl Api {
                 Fault::Conflict(format!(
                     "the archive of the mounted files of v{number} is unavailable: {cause}; deploy them again \
                      from their source"
+                ))
+            })?);
+        }
+
+        for SidecarImage { name, digest, platforms } in Vec::from_iter(spec.sidecar_images()) {
+            let Some(digest) = digest else { continue };
+            let resolved = self.resolve_image(&scope, Some(name), digest, platforms).await;
+            pins.extend(resolved.map_err(|cause| {
+                Fault::Conflict(format!(
+                    "a sidecar image of v{number} ({name}, {digest}) is unavailable: {cause}; load it again, or \
+                     deploy another"
                 ))
             })?);
         }

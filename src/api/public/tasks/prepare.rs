@@ -136,7 +136,9 @@ impl Api {
         let access = state
             .run_access(&release, name, has_own_command)
             .filter(|_| !spec.volumes && !spec.skips_volumes);
-        let process = &access.as_ref().map_or_else(|| process.clone(), |access| access.apply_to(process));
+        let mut process = access.as_ref().map_or_else(|| process.clone(), |access| access.apply_to(process));
+        process.keep_task_sidecars();
+        let process = &process;
         let volumes = match &access {
             Some(access) => super::volumes::beside_instance(state, access)?,
             None if spec.volumes => {
@@ -155,6 +157,8 @@ impl Api {
             revision: manifest::built::revision(&release.spec).to_owned(),
             retries: spec.retries,
             memory_reservation_bytes: process.default_reservation_bytes(),
+            sidecar_memory_bytes: Some(process.total_memory_bytes() - process.memory_bytes)
+                .filter(|it| *it > 0),
             limits: Limits {
                 cpu_max_milli: process.cpu_max_milli,
                 memory_bytes: process.command_memory_bytes(),

@@ -47,6 +47,9 @@ pub struct ExecArguments {
     /// Set an environment variable; K alone passes on its local value (repeatable)
     #[arg(short, long, value_name = "K=V")]
     pub env: Vec<String>,
+    /// Run the command in this sidecar of the instance
+    #[arg(long, value_name = "NAME")]
+    pub sidecar: Option<String>,
     /// App name (alternative to TARGET)
     #[arg(short, long, value_parser = parse_target)]
     pub app: Option<Target>,
@@ -86,6 +89,7 @@ pub async fn run(mut args: ExecArguments, client: Client) -> anyhow::Result<Exit
         env,
         user: args.user.unwrap_or_default(),
         working_dir: args.workdir.unwrap_or_default(),
+        sidecar: args.sidecar.unwrap_or_default(),
     };
     send(&sender, Input::Start(start)).await;
     if args.interactive {

@@ -52,6 +52,9 @@ pub struct LogsArguments {
     /// Show the lines of all apps that contain a request's id, with their tracebacks
     #[arg(long, value_name = "ID", conflicts_with_all = ["follow", "tail", "grep", "release", "node", "access"])]
     pub request: Option<String>,
+    /// Show only the lines of this sidecar
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["access", "request"])]
+    pub sidecar: Option<String>,
     /// Include earlier attempts and replaced instances
     #[arg(short, long)]
     pub previous: bool,
@@ -111,6 +114,7 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
         follow: args.follow,
         since_ms: args.since.map(At::ms),
         previous: args.previous,
+        sidecar: args.sidecar.clone().unwrap_or_default(),
     };
 
     let mut printer = Printer::new(&out, args.timestamps);

@@ -143,6 +143,7 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
         env: exec::environment(&args.env)?,
         user: args.user.unwrap_or_default(),
         working_dir: args.workdir.unwrap_or_default(),
+        sidecar: String::new(),
     };
 
     let spec = v1::RunSpec {

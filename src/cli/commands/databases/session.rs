@@ -118,6 +118,7 @@ pub async fn connect(args: ConnectArguments, client: Client) -> anyhow::Result<E
         no_tty: false,
         user: None,
         workdir: None,
+        sidecar: None,
         // Apps may only read then, which leaves the remaining space for an operator's deletions.
         env: Vec::from_iter(
             primary.is_disk_full.then(|| "PGOPTIONS=-c default_transaction_read_only=off".to_owned()),

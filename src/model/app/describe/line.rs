@@ -49,6 +49,9 @@ pub(super) fn of_entry(path: &[&str], value: &Value, spec: &AppSpec) -> Vec<(Str
     let origin = |variable: &str| spec.config.as_ref().map(|_| spec.origin(variable).to_string());
 
     let line = match *path {
+        ["process", name, "sidecar", sidecar, ref rest @ ..] => {
+            return of_sidecar(name, sidecar, rest, value, spec);
+        }
         ["env", variable] => Line::variable(text(value), origin(variable)),
         ["publish", _] | ["process" | "job", _, "env", _] => Line::variable(text(value), None),
         ["env", variable, "secret"] => {
@@ -73,6 +76,26 @@ pub(super) fn of_entry(path: &[&str], value: &Value, spec: &AppSpec) -> Vec<(Str
         _ => text(value).into(),
     };
     vec![(path.join("."), line)]
+}
+
+/// A sidecar's keys are shown as those of a process. `path` leads from its table to the entry.
+fn of_sidecar(owner: &str, name: &str, path: &[&str], value: &Value, spec: &AppSpec) -> Vec<(String, Line)> {
+    let Some(sidecar) = process(spec, "process", owner).and_then(|process| process.sidecar(name)) else {
+        return Vec::new();
+    };
+    let prefix = format!("process.{owner}.sidecar");
+
+    if let (["image"], Some(digest)) = (path, sidecar.image.as_ref().and_then(|image| image.digest.as_ref()))
+    {
+        let line = format!("{} ({:.19})", text(value), digest.as_str());
+        return vec![(format!("{prefix}.{name}.image"), line.into())];
+    }
+
+    let alone =
+        AppSpec { processes: [(sidecar.name.clone(), sidecar.process.clone())].into(), ..AppSpec::default() };
+    let path = [&["process", name][..], path].concat();
+    let lines = of_entry(&path, value, &alone).into_iter();
+    lines.map(|(key, line)| (key.replacen("process", &prefix, 1), line)).collect()
 }
 
 /// As in the manifest, but a lone string has no quotes.

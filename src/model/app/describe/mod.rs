@@ -108,7 +108,7 @@ fn settings(spec: &AppSpec) -> Settings {
 fn exact(path: &[&str], value: &Value) -> String {
     match path {
         // Each file has a line of its own, which hides nothing.
-        ["process" | "job", _, "secrets"] => String::new(),
+        ["process" | "job", _, "secrets"] | ["process", _, "sidecar", _, "secrets"] => String::new(),
         _ => value.to_string(),
     }
 }

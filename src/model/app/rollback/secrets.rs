@@ -110,6 +110,11 @@ fn follow_process(process: &mut ProcessSpec, present: &ProcessSpec) {
             file.secret = present.secret.clone();
         }
     }
+    for sidecar in &mut process.sidecars {
+        if let Some(present) = present.sidecar(sidecar.name.as_str()) {
+            follow_process(&mut sidecar.process, &present.process);
+        }
+    }
 }
 
 /// Takes an own secret out, and uncovers the value that it has overridden.

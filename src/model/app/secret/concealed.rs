@@ -6,7 +6,7 @@ use crate::ClusterState;
 use crate::app::config::{ConfigChange, ConfigKey, is_secret_description};
 use crate::app::{AppSpec, Release};
 use crate::ids::AppKey;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Stands for a concealed value.
 pub const CONCEALED: &str = "(now a secret)";
@@ -19,14 +19,17 @@ impl AppSpec {
 
     /// Replaces the plain values of `variables`.
     pub fn conceal(&mut self, variables: &BTreeSet<String>) {
-        let jobs = self.jobs.iter_mut().map(|job| &mut job.process);
-        let of_processes = self.processes.values_mut().chain(jobs).map(|process| &mut process.env);
-        let of_manifest = self.config.as_mut().map(|config| &mut config.manifest);
-
-        for (name, value) in of_processes.chain(of_manifest).chain([&mut self.env]).flatten() {
-            if variables.contains(name) {
-                CONCEALED.clone_into(value);
+        let conceal = |env: &mut BTreeMap<String, String>| {
+            for (name, value) in env {
+                if variables.contains(name) {
+                    CONCEALED.clone_into(value);
+                }
             }
+        };
+        conceal(&mut self.env);
+        self.for_each_process(|process| conceal(&mut process.env));
+        if let Some(config) = &mut self.config {
+            conceal(&mut config.manifest);
         }
 
         // An edit repeats the value, alone or in the table of an added process.

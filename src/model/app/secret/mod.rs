@@ -170,22 +170,38 @@ impl AppSpec {
         self.secrets.values().chain(own)
     }
 
-    /// The secrets that an instance of the process receives.
+    /// The secrets that an instance of the process receives, with those of its sidecars.
     pub fn secrets_of(&self, process: &ProcessName) -> BTreeSet<&SecretRef> {
         let Some(process) = self.processes.get(process) else { return BTreeSet::new() };
-        let is_hidden = |name: &String| process.env.contains_key(name) || process.secrets.contains_key(name);
-        let shared = self.secrets.iter().filter(|(name, _)| !is_hidden(name)).map(|(_, secret)| secret);
-        let files = process.secret_files.iter().map(|file| &file.secret);
-        shared.chain(process.secrets.values()).chain(files).collect()
+        let mut secrets = BTreeSet::new();
+        for container in process.containers() {
+            secrets.extend(container.secrets.values());
+            secrets.extend(container.secret_files.iter().map(|file| &file.secret));
+        }
+
+        let with_own_image = process.sidecars.iter().filter(|sidecar| sidecar.image.is_none());
+        for container in with_own_image.map(|sidecar| &sidecar.process).chain([process]) {
+            let is_hidden =
+                |name: &String| container.env.contains_key(name) || container.secrets.contains_key(name);
+            secrets
+                .extend(self.secrets.iter().filter(|(name, _)| !is_hidden(name)).map(|(_, secret)| secret));
+        }
+        secrets
     }
 
     /// Mutable references to every secret that the spec names.
     pub fn secrets_mut(&mut self) -> impl Iterator<Item = &mut SecretRef> {
         let jobs = self.jobs.iter_mut().map(|job| &mut job.process);
-        let own = self.processes.values_mut().chain(jobs).flat_map(|process| {
-            process.secrets.values_mut().chain(process.secret_files.iter_mut().map(|file| &mut file.secret))
-        });
-        self.secrets.values_mut().chain(own)
+        let mut secrets: Vec<&mut SecretRef> = self.secrets.values_mut().collect();
+        for process in self.processes.values_mut().chain(jobs) {
+            secrets.extend(process.secrets.values_mut());
+            secrets.extend(process.secret_files.iter_mut().map(|file| &mut file.secret));
+            for sidecar in &mut process.sidecars {
+                secrets.extend(sidecar.process.secrets.values_mut());
+                secrets.extend(sidecar.process.secret_files.iter_mut().map(|file| &mut file.secret));
+            }
+        }
+        secrets.into_iter()
     }
 }
 

@@ -28,6 +28,8 @@ enum Table {
     App,
     Process(ProcessName),
     Job(ProcessName),
+    /// Of the process or job.
+    Sidecar(Box<Table>, ProcessName),
 }
 
 impl AppSpec {
@@ -91,18 +93,37 @@ impl AppSpec {
     }
 
     fn env_tables(&self) -> impl Iterator<Item = (Table, &Variables)> {
-        let processes =
-            self.processes.iter().map(|(name, process)| (Table::Process(name.clone()), &process.env));
-        let jobs = self.jobs.iter().map(|job| (Table::Job(job.name.clone()), &job.process.env));
-        std::iter::once((Table::App, self.manifest_env())).chain(processes).chain(jobs)
+        let processes = self.processes.iter().map(|(name, process)| (Table::Process(name.clone()), process));
+        let jobs = self.jobs.iter().map(|job| (Table::Job(job.name.clone()), &job.process));
+
+        let mut tables = vec![(Table::App, self.manifest_env())];
+        for (table, process) in processes.chain(jobs) {
+            for sidecar in &process.sidecars {
+                tables.push((
+                    Table::Sidecar(Box::new(table.clone()), sidecar.name.clone()),
+                    &sidecar.process.env,
+                ));
+            }
+            tables.push((table, &process.env));
+        }
+        tables.into_iter()
     }
 
     fn env_tables_mut(&mut self) -> impl Iterator<Item = (Table, &mut Variables)> {
         let shared = self.config.as_mut().map_or(&mut self.env, |config| &mut config.manifest);
         let processes =
-            self.processes.iter_mut().map(|(name, process)| (Table::Process(name.clone()), &mut process.env));
-        let jobs = self.jobs.iter_mut().map(|job| (Table::Job(job.name.clone()), &mut job.process.env));
-        std::iter::once((Table::App, shared)).chain(processes).chain(jobs)
+            self.processes.iter_mut().map(|(name, process)| (Table::Process(name.clone()), process));
+        let jobs = self.jobs.iter_mut().map(|job| (Table::Job(job.name.clone()), &mut job.process));
+
+        let mut tables = vec![(Table::App, shared)];
+        for (table, process) in processes.chain(jobs) {
+            for sidecar in &mut process.sidecars {
+                let own = Table::Sidecar(Box::new(table.clone()), sidecar.name.clone());
+                tables.push((own, &mut sidecar.process.env));
+            }
+            tables.push((table, &mut process.env));
+        }
+        tables.into_iter()
     }
 }
 

@@ -1,4 +1,4 @@
-//! A manifest in which every setting has a stable path: its lists of routes, services, jobs and volumes are
+//! A manifest in which every setting has a stable path: its lists of routes, services, jobs, volumes and sidecars are
 //! tables, keyed by the names of their elements. [`Keyed::differences`] and [`Keyed::put`] are inverses.
 
 use crate::app::AppSpec;
@@ -12,9 +12,9 @@ use crate::manifest::export::write;
 const COLLECTIONS: [&str; 4] = ["process", "route", "tcp", "job"];
 /// Tables that only group independent keys, so that an absent one equals an empty one.
 #[rustfmt::skip]
-const GROUPS: [&str; 15] = [
+const GROUPS: [&str; 16] = [
     "env", "publish", "volumes", "deploy", "canary", "network", "alerts", "health", "stop", "where", "cluster",
-    "prefer", "max_per", "request_headers", "response_headers",
+    "prefer", "max_per", "request_headers", "response_headers", "sidecar",
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,14 +30,20 @@ impl Keyed {
         for list in ["route", "tcp", "job"] {
             key_list(&mut top, list);
         }
-        volume_owners(&mut top).for_each(|owner| key_list(owner, "volumes"));
+        for owner in processes_and_jobs(&mut top) {
+            key_list(owner, "volumes");
+            key_list(owner, "sidecar");
+        }
         Self(top)
     }
 
     /// The manifest's text.
     pub fn into_text(self) -> String {
         let mut top = self.0;
-        volume_owners(&mut top).for_each(|owner| unkey_list(owner, "volumes"));
+        for owner in processes_and_jobs(&mut top) {
+            unkey_list(owner, "volumes");
+            unkey_list(owner, "sidecar");
+        }
         for list in ["route", "tcp", "job"] {
             unkey_list(&mut top, list);
         }
@@ -89,6 +95,7 @@ fn is_group(path: &[String]) -> bool {
         [only] if COLLECTIONS.contains(&only.as_str()) => true,
         // A process or a variable may have any name.
         [first, _] if COLLECTIONS.contains(&first.as_str()) => false,
+        [_, _, list, _] if list == "sidecar" => false,
         _ => !super::path::is_variable(path) && path.last().is_some_and(|key| GROUPS.contains(&key.as_str())),
     }
 }
@@ -136,7 +143,7 @@ fn put_in(table: &mut Table, path: &[String], depth: usize, value: Option<Value>
     is_done
 }
 
-fn volume_owners(top: &mut Table) -> impl Iterator<Item = &mut Table> {
+fn processes_and_jobs(top: &mut Table) -> impl Iterator<Item = &mut Table> {
     fn table(value: &mut Value) -> Option<&mut Table> {
         match value {
             Value::Table(table) => Some(table),

@@ -88,7 +88,11 @@ pub fn merge(
         follow_routes(current, &domains, &mut edited, next, image)?;
     }
 
-    let spec = if edited == manifest { next.clone() } else { read(edited, next, image)? };
+    let mut spec = if edited == manifest { next.clone() } else { read(edited, next, image)? };
+    if winner == Winner::Edit {
+        // A rollback resolves no names, so an edited image has the digest that it runs with now.
+        spec.keep_sidecar_images(&current.spec);
+    }
     let result = Keyed::new(&app.app, &spec, is_static_site);
     Ok(match winner {
         Winner::Manifest | Winner::Override => {
@@ -247,6 +251,7 @@ fn read(manifest: Keyed, like: &AppSpec, image: Image<'_>) -> Result<AppSpec, Er
     let has_files = spec.file_mounts().next().is_some();
     spec.stored_files = like.stored_files.clone().filter(|_| has_files);
     spec.images.clone_from(&like.images);
+    spec.keep_sidecar_images(like);
     spec.provenance.clone_from(&like.provenance);
     spec.network.environment.clone_from(&like.network.environment);
     spec.network.confinement.clone_from(&like.network.confinement);

@@ -10,8 +10,14 @@ use crate::syntax::suggest::nearest;
 /// Deeper than any key, even with a host name in it.
 const PARTS_MAX: usize = 32;
 /// Lists of tables, each with the key that names an element.
-const LISTS: [(&str, &str); 5] =
-    [("route", "host"), ("tcp", "process"), ("job", "name"), ("action", "name"), ("volumes", "name")];
+const LISTS: [(&str, &str); 6] = [
+    ("route", "host"),
+    ("tcp", "process"),
+    ("job", "name"),
+    ("action", "name"),
+    ("volumes", "name"),
+    ("sidecar", "name"),
+];
 /// A check has only one of these.
 pub(super) const CHECK_KEYS: [&str; 4] = ["http", "tcp", "grpc", "command"];
 /// Pairs of spellings of one key.
@@ -96,6 +102,9 @@ fn variables_at(path: &[String]) -> Option<usize> {
     match path {
         [first, ..] if first == "env" || first == "publish" => Some(0),
         [first, _, third, ..] if (first == "process" || first == "job") && third == "env" => Some(2),
+        [first, _, third, _, fifth, ..] if first == "process" && third == "sidecar" && fifth == "env" => {
+            Some(4)
+        }
         _ => None,
     }
 }
@@ -195,7 +204,7 @@ fn remove_in(table: &mut Table, parent: &str, path: &[String]) -> Result<bool, S
 /// The key that names the elements of the list `key`. A process or a check may have such a name too.
 fn naming_key(parent: &str, key: &str) -> Option<&'static str> {
     let is_list = match key {
-        "volumes" => !matches!(parent, "" | "process" | "env"),
+        "volumes" | "sidecar" => !matches!(parent, "" | "process" | "env"),
         "action" => parent == "job",
         _ => parent.is_empty(),
     };

@@ -179,6 +179,7 @@ impl Table {
         let has_header = |key: &str, value: &Value| match path {
             [] => value.as_table().is_some() || value.as_sections().is_some(),
             ["process"] => value.as_table().is_some(),
+            ["process", _] => key == "sidecar" && value.as_sections().is_some(),
             ["job"] => key == "action" && value.as_sections().is_some(),
             _ => false,
         };

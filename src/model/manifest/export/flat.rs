@@ -40,7 +40,7 @@ fn flatten(path: &[&str], value: Value, is_default: bool, entries: &mut Vec<Entr
         (Value::Default(value), _) => flatten(path, *value, true, entries),
         (value, _) if is_default && value.is_empty() => {}
         // The name is in the path.
-        (_, ["job", _, "name"] | ["job", _, "action", _, "name"]) => {}
+        (_, ["job", _, "name"] | ["job", _, "action", _, "name"] | ["process", _, "sidecar", _, "name"]) => {}
         (Value::Table(table), _) if !is_one_entry(path) => {
             for (key, value) in table.0 {
                 flatten(&[path, &[key.as_str()]].concat(), value, is_default, entries);
@@ -48,7 +48,8 @@ fn flatten(path: &[&str], value: Value, is_default: bool, entries: &mut Vec<Entr
         }
         (
             Value::List(elements),
-            [list @ ("route" | "tcp" | "job")] | ["process" | "job", _, list @ ("volumes" | "action")],
+            [list @ ("route" | "tcp" | "job")]
+            | ["process" | "job", _, list @ ("volumes" | "action" | "sidecar")],
         ) => {
             for element in elements {
                 let name = element_name(list, &element);
@@ -70,7 +71,7 @@ fn is_one_entry(path: &[&str]) -> bool {
     )
 }
 
-/// The name of a route, service, job, action or volume in a path.
+/// The name of a route, service, job, action, sidecar or volume in a path.
 pub fn element_name(list: &str, element: &Value) -> String {
     let text = |key: &str| match element.as_table()?.get(key)? {
         Value::Text(text) => Some(text.clone()),
@@ -82,7 +83,7 @@ pub fn element_name(list: &str, element: &Value) -> String {
         "route" => text("hosts").unwrap_or_else(|| or("host", "*")) + &or("path", "/"),
         "tcp" if text("target_port").is_some() => format!("{}.{}", or("process", ""), or("port", "")),
         "tcp" => or("process", ""),
-        "job" | "action" => or("name", ""),
+        "job" | "action" | "sidecar" => or("name", ""),
         _ => or("path", ""),
     }
 }

@@ -127,7 +127,8 @@ fn overrides(job: &JobSpec, base: &ProcessSpec) -> ([bool; 2], Table) {
 
     let written = table.0.len();
     table.0.retain(|(key, _)| JOB_KEYS.known.contains(&key.as_str()));
-    let is_lossy = lacks_key || lacks_variable || table.0.len() < written;
+    let is_lossy =
+        lacks_key || lacks_variable || table.0.len() < written || base.sidecars != job.process.sidecars;
     ([is_lossy, reserves_more], table)
 }
 

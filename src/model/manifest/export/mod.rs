@@ -88,7 +88,8 @@ fn without_image_settings(spec: &AppSpec, is_static_site: bool) -> AppSpec {
     });
 
     // Jobs and the release command inherit `init` only from a manifest that sets it.
-    let has_own_init = spec.all_processes().any(|process| process.once && process.container.init);
+    let mut tasks = spec.processes.values().chain(spec.jobs.iter().map(|job| &job.process));
+    let has_own_init = tasks.any(|process| process.once && process.container.init);
     let jobs = spec.jobs.iter_mut().map(|job| &mut job.process);
     for process in spec.processes.values_mut().chain(jobs) {
         process.env.remove(REVISION_VARIABLE);

@@ -8,10 +8,12 @@ use crate::app::placement::{
 };
 use crate::app::schedule::{Days, Times, Window, format_minute};
 use crate::app::secret::{SECRETS_DIR, SecretFile};
+use crate::app::sidecar::{SharedMount, Sidecar};
 use crate::app::uptest::UptestSpec;
 use crate::app::volume::{Mount, Source};
 use crate::app::{Check, Health, MetricsPage, PreStop, ProcessSpec, UserNamespace};
 use crate::manifest::health::LIVENESS_INTERVAL;
+use crate::manifest::sidecar::SIDECAR_KEYS;
 use crate::manifest::{project, signal};
 use crate::resources::Cpu;
 
@@ -40,6 +42,7 @@ pub(super) fn write(process: &ProcessSpec) -> Table {
     write_checks(process, &mut table);
     table.put_some("uptests", process.uptests.as_ref().map(uptests));
     write_placement(&process.placement, &mut table);
+    table.put_filled("sidecar", Value::tables(process.sidecars.iter().map(sidecar)));
     table
 }
 
@@ -48,6 +51,23 @@ fn metrics(page: &MetricsPage) -> Table {
     table.put_some("port", page.port);
     table.put("path", page.path.as_str());
     table
+}
+
+fn sidecar(sidecar: &Sidecar) -> Table {
+    let mut table = Table::default().with("name", sidecar.name.as_str());
+    table.put_some("image", sidecar.image.as_ref().map(|image| image.name.as_str()));
+
+    let settings = write(&sidecar.process).0.into_iter();
+    table.0.extend(settings.filter(|(key, _)| SIDECAR_KEYS.known.contains(&key.as_str())));
+    table.put_filled("mounts", Value::texts(sidecar.mounts.iter().map(shared_mount)));
+    table.put_some("timeout", sidecar.timeout);
+    table.put_unless("tasks", sidecar.joins_tasks, false);
+    table
+}
+
+fn shared_mount(SharedMount { source, path, read_only }: &SharedMount) -> String {
+    let access = if *read_only { ":ro" } else { "" };
+    if source == path { format!("{source}{access}") } else { format!("{source}:{path}{access}") }
 }
 
 /// Writes the keys of [`inheritable`], as defaults where a process has that value without them.

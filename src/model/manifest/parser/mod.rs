@@ -33,6 +33,7 @@ pub(super) mod route;
 mod scheduling;
 mod secrets;
 mod shell;
+pub(super) mod sidecar;
 pub(super) mod signal;
 pub mod site;
 pub(super) mod storage;

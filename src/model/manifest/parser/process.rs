@@ -62,9 +62,10 @@ pub(crate) const PROCESS_KEYS: Keys = Keys {
             "schedule",
             "priority",
             "once",
+            "sidecar",
         ]
     ),
-    later: &["config", "tmpfs", "disk", "devices", "gpu", "protocol", "capabilities", "sidecars", "image"],
+    later: &["config", "tmpfs", "disk", "devices", "gpu", "protocol", "capabilities", "image"],
     elsewhere: &[
         (&["host", "path", "domains"], "[[route]]"),
         (&["tcp"], "[[tcp]]"),
@@ -101,6 +102,7 @@ pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
     process.spec.schedule = super::scheduling::schedule::read(name, section, &process.spec);
     super::scheduling::autoscale::complete(section, &mut process);
     super::rollout::release::read_once(name, section, &mut process);
+    process.spec.sidecars = super::sidecar::read(name, section, &process.spec);
     process
 }
 

@@ -155,10 +155,10 @@ const ELSEWHERE_CALLED: &[(&str, &str)] = &[
 
 /// Keys that people look for and that do not exist, with the way to the same end.
 const ALTERNATIVES: &[(&[&str], &str)] = &[
-    (&["sidecar", "sidecars"], "run the other program as a process or an app, with near = \"APP\""),
+    (&["sidecar", "sidecars", "containers"], "write a [[process.NAME.sidecar]] for each"),
     (
         &["pre_start", "prestart", "init_containers"],
-        "use release_command in [deploy], or a script that runs the step and then the program",
+        "write a [[process.NAME.sidecar]] with once = true, or release_command in [deploy] for one run in each deploy",
     ),
     (&["metrics"], "write metrics = \"/metrics\" in a [process.NAME]"),
 ];
@@ -167,7 +167,7 @@ const ALTERNATIVES_OF_LATER: &[(&[&str], &str)] = &[
     (&["config"], "write config at the top level"),
     (&["cron"], "write a [[job]] with a schedule"),
     (&["domains"], "write a [[route]] with hosts"),
-    (&["image"], "deploy the other image as an app of its own"),
+    (&["image"], "write a [[process.NAME.sidecar]], or deploy the other image as an app of its own"),
     (&["protocol"], "write protocol in a [[route]]"),
     (&["secret"], "write NAME = { secret = \"name\" } in [env]"),
     (&["tmpfs"], "write volumes = [{ tmpfs = \"64MB\", path = \"/tmp\" }]"),

@@ -5,4 +5,5 @@ pub(super) mod autoscale;
 pub(super) mod backup;
 pub(super) mod container;
 pub(super) mod job;
+pub(super) mod sidecar;
 pub(super) mod uptest;

@@ -203,6 +203,7 @@ pub(super) fn process() -> impl Strategy<Value = ProcessSpec> {
                     autoscale: None,
                     schedule: Vec::new(),
                     priority: None,
+                    sidecars: Vec::new(),
                 }
             },
         )

@@ -70,6 +70,7 @@ fn observed() -> impl Strategy<Value = Observed> {
                 failures,
                 log_tail,
                 kept_layers,
+                sidecars: Vec::new(),
             }
         })
 }

@@ -73,7 +73,7 @@ impl Api {
     /// Starts the session. Also returns the chosen instance if there was more than one candidate.
     async fn start(&self, mut start: v1::ExecStart) -> Result<(ExecSession, Option<Arc<Instance>>), Fault> {
         let tenant = tenant(&start.tenant)?;
-        let target = target::parse(&start.target)?;
+        let mut target = target::parse(&start.target)?;
         if start.command.first().is_none_or(String::is_empty) {
             return Err(Fault::Invalid(format!("no command specified: nodectl exec {target} -- COMMAND")));
         }
@@ -87,6 +87,10 @@ impl Api {
         }
 
         let state = self.await_restart(&tenant, &target).await?;
+        if !start.sidecar.is_empty() {
+            let app = &target::app(&state, &tenant, &target.app)?.key;
+            target.process = Some(super::sidecars::find_process(&state, app, &target, &start.sidecar)?);
+        }
         let (instance, is_only) = choose(&state, &tenant, &target)?;
         if admin::is_import(&start.command) {
             holds::check(&self.view(false).await?.state, &instance.app, Aspect::Contents)?;

@@ -15,11 +15,12 @@ use crate::{Api, Fault, View, Watch, auth, tenant};
 use futures_util::StreamExt;
 use futures_util::stream::SelectAll;
 use nodectl_model::ClusterState;
+use nodectl_model::app::sidecar::log_name;
 use nodectl_model::ids::{AppKey, InstanceId};
 use nodectl_model::instance::Instance;
 use nodectl_model::syntax::target::Target;
 use nodectl_proto::v1;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -42,18 +43,26 @@ impl Api {
             since_unix_nanos: since_ms.map(|ms| ms.saturating_mul(1_000_000)),
             follow: request.follow,
             earlier_attempts: request.previous,
+            sidecar: None,
         };
 
-        let chosen = self.choose_logs(&state, &app, &target, request.previous).await?;
+        let only = Some(request.sidecar).filter(|name| !name.is_empty());
+        if let Some(sidecar) = &only {
+            super::sidecars::find_process(&state, &app, &target, sidecar)?;
+        }
+        let instances = self.choose_logs(&state, &app, &target, request.previous).await?;
+        let chosen: Vec<ContainerLog> =
+            instances.iter().flat_map(|it| containers_of(&state, &app, it, only.as_deref())).collect();
         let (mut kept, mut missing) = (Vec::new(), VecDeque::new());
         for source in &chosen {
+            let query = LogQuery { sidecar: source.sidecar.clone(), ..query.clone() };
             match Source::open(self, &app, source, query.clone()).await {
                 Ok(open) => kept.push(open),
                 // One unreachable node must not block the logs of the others.
                 Err(fault) => {
                     let (label, mut reason) = (Label::new(&app, source), fault.to_string());
                     // A follower gets the error instead, and retries until the node is back.
-                    let copy = match query.follow && chosen.len() == 1 {
+                    let copy = match query.follow && instances.len() == 1 {
                         true => Vec::new(),
                         false => Box::pin(self.copied_log(&state, source.instance, &query)).await,
                     };
@@ -83,6 +92,7 @@ impl Api {
             api: self.clone(),
             app,
             target,
+            only,
             watch,
             newest,
             pending: VecDeque::new(),
@@ -141,7 +151,40 @@ impl Api {
     }
 }
 
-/// Names an instance in each of its entries.
+/// The log of an instance's process, or of one of its sidecars.
+struct ContainerLog {
+    instance: InstanceId,
+    /// `web.1`, or `web.pool.1`.
+    name: String,
+    sidecar: Option<String>,
+}
+
+/// The logs of an instance, or `only` that of one sidecar. A removed instance may have had those of any release.
+fn containers_of(
+    state: &ClusterState,
+    app: &AppKey,
+    source: &LogSource,
+    only: Option<&str>,
+) -> Vec<ContainerLog> {
+    let number = state.instance(source.instance).map(|instance| instance.release);
+    let releases =
+        state.releases_of(app).filter(|release| number.is_none_or(|number| number == release.number));
+    let processes = releases.filter_map(|release| release.spec.processes.get(&source.process));
+
+    let mut sidecars = BTreeSet::from([None]);
+    sidecars
+        .extend(processes.flat_map(|process| &process.sidecars).map(|sidecar| Some(sidecar.name.as_str())));
+    sidecars.retain(|sidecar| only.is_none() || *sidecar == only);
+
+    let log_of = |sidecar: Option<&str>| ContainerLog {
+        instance: source.instance,
+        name: format!("{}.{}", log_name(source.process.as_str(), sidecar), source.slot),
+        sidecar: sidecar.map(str::to_owned),
+    };
+    sidecars.into_iter().map(log_of).collect()
+}
+
+/// Names a container in each of its entries.
 #[derive(Clone)]
 struct Label {
     target: String,
@@ -149,8 +192,8 @@ struct Label {
 }
 
 impl Label {
-    fn new(app: &AppKey, source: &LogSource) -> Self {
-        let target = format!("{}/{}.{}", app.app, source.process, source.slot);
+    fn new(app: &AppKey, source: &ContainerLog) -> Self {
+        let target = format!("{}/{}", app.app, source.name);
         Self { target, instance: source.instance }
     }
 
@@ -179,7 +222,7 @@ struct Source {
 }
 
 impl Source {
-    async fn open(api: &Api, app: &AppKey, source: &LogSource, query: LogQuery) -> Result<Self, Fault> {
+    async fn open(api: &Api, app: &AppKey, source: &ContainerLog, query: LogQuery) -> Result<Self, Fault> {
         let stream = match api.host.log(source.instance, query).await {
             Ok(stream) => stream,
             // The log was deleted in the meantime; continue with the other instances.
@@ -299,11 +342,13 @@ struct Follow {
     api: Api,
     app: AppKey,
     target: Target,
+    /// The only sidecar to follow.
+    only: Option<String>,
     watch: Box<dyn Watch>,
     /// The highest instance id seen. Ids only increase, so any higher id is new.
     newest: InstanceId,
     /// New instances whose logs have not been opened yet.
-    pending: VecDeque<LogSource>,
+    pending: VecDeque<ContainerLog>,
     /// The app was removed, so no more instances will appear.
     is_over: bool,
 }
@@ -321,13 +366,23 @@ impl Follow {
             for instance in view.state.instances_of(&self.app).filter(|instance| instance.id > known) {
                 self.newest = instance.id;
                 if target::matches(&self.target, instance) {
-                    self.pending.push_back(source_of(instance));
+                    self.pending.extend(containers_of(
+                        &view.state,
+                        &self.app,
+                        &source_of(instance),
+                        self.only.as_deref(),
+                    ));
                 }
             }
         }
 
         let Some(source) = self.pending.front() else { return Ok(None) };
-        let query = LogQuery { follow: true, earlier_attempts: true, ..LogQuery::default() };
+        let query = LogQuery {
+            follow: true,
+            earlier_attempts: true,
+            sidecar: source.sidecar.clone(),
+            ..LogQuery::default()
+        };
         let source = Source::open(&self.api, &self.app, source, query).await?;
         self.pending.pop_front();
 

@@ -3,3 +3,4 @@
 pub(crate) mod instances;
 pub mod logs;
 pub(crate) mod restarting;
+mod sidecars;

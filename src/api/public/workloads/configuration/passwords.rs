@@ -193,12 +193,17 @@ impl Api {
         let before =
             Variables { plain: base.spec.manifest_env().clone(), secrets: base.spec.manifest_secrets() };
         take(before, &mut spec.env, &mut spec.secrets)?;
-        for (name, process) in &mut spec.processes {
-            take(Variables::of(base.spec.processes.get(name)), &mut process.env, &mut process.secrets)?;
-        }
-        for job in &mut spec.jobs {
-            let before = base.spec.jobs.iter().find(|it| it.name == job.name).map(|it| &it.process);
-            take(Variables::of(before), &mut job.process.env, &mut job.process.secrets)?;
+        let processes =
+            spec.processes.iter_mut().map(|(name, process)| (base.spec.processes.get(name), process));
+        let jobs = spec.jobs.iter_mut().map(|job| {
+            (base.spec.jobs.iter().find(|it| it.name == job.name).map(|it| &it.process), &mut job.process)
+        });
+        for (before, process) in processes.chain(jobs) {
+            take(Variables::of(before), &mut process.env, &mut process.secrets)?;
+            for sidecar in &mut process.sidecars {
+                let before = before.and_then(|it| it.sidecar(sidecar.name.as_str())).map(|it| &it.process);
+                take(Variables::of(before), &mut sidecar.process.env, &mut sidecar.process.secrets)?;
+            }
         }
         Ok(())
     }

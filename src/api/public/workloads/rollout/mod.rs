@@ -20,6 +20,7 @@ pub(crate) mod reports;
 pub(crate) mod rollback_target;
 pub(crate) mod route_change;
 pub(crate) mod rules;
+mod sidecar_images;
 pub(super) mod site_rollback;
 mod unbuilt;
 pub(crate) mod viewer_plan;

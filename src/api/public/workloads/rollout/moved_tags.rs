@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use nodectl_images::name::ImageName;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{Mount, Source};
-use nodectl_model::app::{Release, edit::Edit};
+use nodectl_model::app::{AppSpec, Release, edit::Edit};
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::{AppKey, Digest, TenantName};
 use nodectl_proto::v1::{self, TagPolicy};
@@ -73,6 +73,14 @@ impl Api {
         for used in uses.iter().flatten().filter(|used| used.pulled_image(&state).is_some()) {
             *wants_pull.entry(used.tag()).or_default() |= !used.is_held;
         }
+        let mut sidecar_tags = Vec::new();
+        for (request, used) in requests.iter().zip(&uses) {
+            let is_held = used.as_ref().is_some_and(|used| used.is_held);
+            let mut tags = if is_held { Vec::new() } else { sidecar_uses(request, is_batch) };
+            tags.retain(|used| used.pulled_image(&state).is_some());
+            wants_pull.extend(tags.iter().map(|used| (used.tag(), true)));
+            sidecar_tags.push(tags);
+        }
         let mut checks = Vec::new();
         for (tag, pulls) in wants_pull {
             checks.push(Box::pin(self.check_tag(&state, tag, pulls)));
@@ -81,8 +89,13 @@ impl Api {
             futures_util::stream::iter(checks).buffer_unordered(CONCURRENT_TAGS).collect().await;
 
         let mut reports = Vec::new();
-        for (request, used) in requests.iter_mut().zip(uses) {
-            let report = used.map(|used| used.report(&state, answers.get(&used.tag()))).unwrap_or_default();
+        for ((request, used), sidecars) in requests.iter_mut().zip(uses).zip(sidecar_tags) {
+            let report_of = |used: TagUse| used.report(&state, answers.get(&used.tag()));
+            let mut report = used.map(report_of).unwrap_or_default();
+            for of_sidecar in sidecars.into_iter().map(report_of) {
+                report.warning = report.warning.or(of_sidecar.warning);
+                report.failure = report.failure.or(of_sidecar.failure);
+            }
             request.keeps_digest |= report.keeps_digest;
             reports.push(report);
         }
@@ -125,8 +138,8 @@ pub(super) fn release_named<'a>(
     state.releases_of(key).find(|release| release.image_name == name && release.image.as_str() == replaced)
 }
 
-/// `None` if the request asks nobody. Preparing the deploy reports one that is invalid or denied.
-fn tag_use(request: &v1::DeployRequest, is_batch: bool) -> Option<TagUse> {
+/// The request's source and app; `None` if it asks nobody. Preparing the deploy reports one that is invalid or denied.
+fn followed_source(request: &v1::DeployRequest, is_batch: bool) -> Option<(DeploySource, AppKey)> {
     let policy = request.tag_policy();
     if policy == TagPolicy::Stored
         || request.keeps_digest
@@ -139,25 +152,48 @@ fn tag_use(request: &v1::DeployRequest, is_batch: bool) -> Option<TagUse> {
     let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
     let source =
         DeploySource::read(request.source.clone()?, request.image_override.clone(), environment).ok()?;
-    let spec = match &source.by {
-        By::Manifest(manifest) => Some(&manifest.spec),
-        By::Image { .. } => None,
-    };
-    let is_of_project = spec.is_some_and(|spec| spec.project_name().is_some());
+    let is_of_project = spec_of(&source).is_some_and(|spec| spec.project_name().is_some());
     if policy == TagPolicy::Unspecified && (is_batch || request.condition.is_some() || is_of_project) {
         return None;
     }
-    if Digest::new(&source.image).is_ok() {
+
+    let app = AppKey { tenant: tenant(&request.tenant).ok()?, app: source.app.clone() };
+    auth::check_app(&app).ok()?;
+    Some((source, app))
+}
+
+fn spec_of(source: &DeploySource) -> Option<&AppSpec> {
+    match &source.by {
+        By::Manifest(manifest) => Some(&manifest.spec),
+        By::Image { .. } => None,
+    }
+}
+
+/// `None` for a reference with a digest.
+fn tag_of(reference: &str) -> Option<ImageName> {
+    if Digest::new(reference).is_ok() {
         return None;
     }
+    ImageName::parse(reference).ok().filter(|name| name.digest().is_none())
+}
 
-    let name = ImageName::parse(&source.image).ok().filter(|name| name.digest().is_none())?;
-    let app = AppKey { tenant: tenant(&request.tenant).ok()?, app: source.app };
-    auth::check_app(&app).ok()?;
+/// The tags of the request's sidecars. They are followed whenever the app's own would be.
+fn sidecar_uses(request: &v1::DeployRequest, is_batch: bool) -> Vec<TagUse> {
+    let Some((source, app)) = followed_source(request, is_batch) else { return Vec::new() };
+    let names = spec_of(&source).map(AppSpec::unpinned_sidecar_images).unwrap_or_default();
+    let use_of =
+        |name| TagUse { app: app.clone(), name, spares_volumes: false, runs_once: false, is_held: false };
+    names.iter().filter_map(|name| tag_of(name)).map(use_of).collect()
+}
+
+fn tag_use(request: &v1::DeployRequest, is_batch: bool) -> Option<TagUse> {
+    let (source, app) = followed_source(request, is_batch)?;
+    let name = tag_of(&source.image)?;
+    let spec = spec_of(&source);
     Some(TagUse {
         app,
         name,
-        spares_volumes: policy == TagPolicy::FollowWithoutVolumes && spec.is_some(),
+        spares_volumes: request.tag_policy() == TagPolicy::FollowWithoutVolumes && spec.is_some(),
         runs_once: spec.is_some_and(|spec| spec.processes.values().all(|process| process.once)),
         is_held: false,
     })

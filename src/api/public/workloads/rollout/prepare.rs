@@ -328,6 +328,10 @@ impl Api {
         }
         privileges::check_upstream_jobs(state, app, &spec)?;
 
+        let keeps_images = input.changes_only_settings || from == SpecFrom::Release || request.keeps_digest;
+        let pinned = if keeps_images { current.map(|release| &*release.spec) } else { None };
+        Box::pin(self.pin_sidecar_images(&app.tenant, &mut spec, pinned)).await?;
+
         if !request.environment.is_empty() && state.has_requested_dependency(app, &spec) {
             spec.network.environment = Some(request.environment.clone());
         }

@@ -17,6 +17,7 @@ pub(super) fn filters(args: &LogsArguments) -> SearchLogsRequest {
         fixed_string: args.fixed_strings,
         release: args.release,
         node: args.node.clone().unwrap_or_default(),
+        sidecar: args.sidecar.clone().unwrap_or_default(),
         tail_scope: scope as i32,
         ..SearchLogsRequest::default()
     }

@@ -136,7 +136,7 @@ pub(crate) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
     };
     container.files.iter_mut().for_each(|file| file.sync = false);
 
-    ProcessSpec {
+    let mut task = ProcessSpec {
         command: Some(command),
         count: 0,
         once: true,
@@ -158,5 +158,7 @@ pub(crate) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
             ..Placement::default()
         },
         ..main.clone()
-    }
+    };
+    task.keep_task_sidecars();
+    task
 }

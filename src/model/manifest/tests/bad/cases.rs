@@ -46,11 +46,11 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
         ("[[group]]\nname = \"shops\"", "2: \"group\" at the top level is not supported yet: remove it"),
         (
             "[process.web]\nimage = \"envoy\"",
-            "3: \"image\" in [process.web] is not supported yet: deploy the other image as an app of its own",
+            "3: \"image\" in [process.web] is not supported yet: write a [[process.NAME.sidecar]], or deploy the other image as an app of its own",
         ),
         (
             "[process.web]\npre_start = \"true\"",
-            "3: unknown key \"pre_start\" in [process.web]: use release_command in [deploy], or a script that runs the step and then the program",
+            "3: unknown key \"pre_start\" in [process.web]: write a [[process.NAME.sidecar]] with once = true, or release_command in [deploy] for one run in each deploy",
         ),
         (
             "[build]\ndockerfile = \"Dockerfile\"\nstack = \"a\"",

@@ -24,7 +24,8 @@ pub(in crate::public::workloads) fn of_release(state: &ClusterState, release: &R
     };
 
     let images = |of: &Release| -> Vec<_> {
-        of.runtime_images().filter(|image| Some(*image) != of.spec.stored_files.as_ref()).cloned().collect()
+        let variants = of.spec.images.values().filter(|image| **image != of.image);
+        std::iter::once(&of.image).chain(variants).cloned().collect()
     };
     let image = (images(base) != images(release)).then(|| "image".to_owned());
     let changed = differences(Some(&base.spec), &release.spec);
