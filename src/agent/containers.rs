@@ -16,6 +16,7 @@ mod probe;
 mod revert_trial;
 mod scratch;
 mod shutdown;
+mod sidecars;
 mod tasks;
 mod uptests;
 mod usage;
@@ -34,12 +35,14 @@ pub use pause::VolumePause;
 pub use peers::Peers;
 pub(crate) use scratch::{Dump, Scratch};
 pub use scratch::{ScratchError, ScratchOutcome};
+pub(crate) use sidecars::Group;
+pub(crate) use tasks::TaskVolumes;
 pub use uptests::OnFailure;
 use watcher::remove;
 use withheld::WithheldVolumes;
 
 use super::leases::{Confirmed, Leases};
-use super::{Activity, Answer, Containers, Ended};
+use super::{Activity, Answer, Containers, Ended, Sidecars};
 use nodectl_base::telemetry::figures;
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
 use nodectl_model::app::secret::SecretValue;
@@ -97,6 +100,9 @@ pub struct Host {
     secrets: Option<Arc<dyn Secrets>>,
     peers: Option<Arc<dyn Peers>>,
     running: Arc<Mutex<BTreeMap<(InstanceId, u32), WatchedContainer>>>,
+    /// Of the instances and tasks that have sidecars.
+    groups: Arc<Mutex<BTreeMap<InstanceId, Arc<Group>>>>,
+    sidecar_statuses: Arc<watch::Sender<Sidecars>>,
     /// Volume directories that starts in progress are about to mount.
     mounting: Arc<Mutex<Vec<PathBuf>>>,
     /// Volume directories that one-off commands have.
@@ -161,6 +167,8 @@ impl Host {
             secrets: None,
             peers: None,
             running: Arc::default(),
+            groups: Arc::default(),
+            sidecar_statuses: Arc::new(watch::Sender::new(Sidecars::new())),
             mounting: Arc::default(),
             lent: Arc::default(),
             guests: Arc::default(),
@@ -202,7 +210,7 @@ impl Host {
     /// Passes a lease renewal to the shims of exclusive instances. Kills a container whose deadline cannot be
     /// set.
     pub async fn renew(&self, confirmed: &Confirmed) {
-        let running: Vec<Container> = {
+        let mut running: Vec<Container> = {
             let running = self.running.lock().expect("no panic while it is held");
             let is_confirmed = |watched: &&WatchedContainer| {
                 let container = &watched.container;
@@ -210,6 +218,7 @@ impl Host {
             };
             running.values().filter(is_confirmed).map(|watched| watched.container.clone()).collect()
         };
+        running.extend(confirmed.instances.iter().flat_map(|instance| self.sidecars_of(*instance)));
         let renewed = running.into_iter().map(|container| async move {
             // A hung shim must not delay the others. Its container is killed when the lease expires.
             let renewed = tokio::time::timeout(RENEWED_WITHIN, container.renew(confirmed.asked_at)).await;
@@ -241,20 +250,37 @@ impl Host {
         // `running` before it releases `mounting`, so the directory is always in at least one.
         let mounting = self.mounting.lock().expect("no panic while it is held");
         let running = self.running.lock().expect("no panic while it is held");
-        let mounts = running.values().flat_map(|watched| watched.container.mounts());
-        if mounting.contains(&dir) || mounts.into_iter().any(|mount| is_at(mount, &dir)) {
+        let groups = self.all_groups();
+        let holders = groups.iter().map(|group| group.holder());
+        let mut mounts =
+            running.values().map(|watched| &watched.container).chain(holders).flat_map(Container::mounts);
+        if mounting.contains(&dir) || mounts.any(|mount| is_at(mount, &dir)) {
             return Ok(false);
         }
 
         work().map(|()| true)
     }
 
-    /// Current resource usage of each running container.
+    /// Current resource usage of each running instance, with its sidecars.
     pub fn usage(&self) -> Vec<(InstanceId, u32, nodectl_runtime::Stats)> {
         let running = self.running.lock().expect("no panic while it is held").clone();
-        let used =
-            running.into_iter().map(|((id, attempt), watched)| (id, attempt, watched.container.stats()));
+        let used = running.into_iter().map(|((id, attempt), watched)| {
+            let mut stats = watched.container.stats();
+            let sidecars = self.sidecar_usage(id);
+            stats.cpu_us += sidecars.cpu_us;
+            stats.memory_bytes += sidecars.memory_bytes;
+            stats.pids += sidecars.pids;
+            (id, attempt, stats)
+        });
         used.collect()
+    }
+
+    /// The containers that have a network attachment: the holder of each group, and those that are in none.
+    pub fn attached(&self) -> Vec<Container> {
+        let mut attached: Vec<Container> = self.running_containers().into_iter().map(|(_, it)| it).collect();
+        attached.retain(|container| !container.is_member());
+        attached.extend(self.all_groups().iter().map(|group| group.holder().clone()));
+        attached
     }
 
     /// Stops every container by its own policy, including those still starting, and refuses further starts.
@@ -274,6 +300,7 @@ impl Host {
             });
         }
         while stops.join_next().await.is_some() {}
+        self.stop_all_groups().await;
     }
 
     fn get(&self, instance: InstanceId, attempt: u32) -> Option<WatchedContainer> {
@@ -292,10 +319,11 @@ impl Containers for Host {
         }
 
         self.await_lent_volumes(assignment).await?;
-        let (launch, mut mounting) = self.launch(assignment, attempt).await?;
+        let (mut launch, mut mounting) = self.launch(assignment, attempt).await?;
         self.inherit_files(assignment).await.map_err(|error| error.to_string())?;
+        let group = Box::pin(self.prepare_group(assignment, &mut launch)).await?;
         let began = std::time::Instant::now();
-        let container = self.runtime.start(launch).await.map_err(|error| {
+        let container = self.start_in(group.as_deref(), launch).await.map_err(|error| {
             figures::STARTS_FAILED.add(1);
             start_failure(error)
         })?;
@@ -324,6 +352,20 @@ impl Containers for Host {
         let Some(watched) = self.get(instance, attempt) else { return };
         watched.execs.explain_end(self.describe_stop(instance));
         watched.stop(policy.signal, Some(policy.grace)).await;
+    }
+
+    async fn stop_sidecars(&self, instance: InstanceId) {
+        if let Some(group) = self.group(instance) {
+            self.stop_group(&group).await;
+        }
+    }
+
+    fn sidecars(&self) -> watch::Receiver<Sidecars> {
+        self.sidecar_statuses.subscribe()
+    }
+
+    fn follow(&self, assigned: &Assignments) {
+        self.follow_groups(assigned);
     }
 
     async fn pre_stop(&self, instance: InstanceId, attempt: u32, policy: &StopPolicy) -> Option<String> {

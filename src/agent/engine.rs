@@ -9,11 +9,11 @@
 //!  step   ─┘                      └─► Remember
 //! ```
 
-use super::Adopted;
 use super::disk::Held;
 use super::probe::{Probe, with_defaults};
 use super::step::{Action, step_withholding};
 use super::track::{Seen, State, Track};
+use super::{Adopted, Sidecars};
 use nodectl_model::app::StopPolicy;
 use nodectl_model::app::placement::EXCLUSIVE_FRESH;
 use nodectl_model::ids::{InstanceId, ViewVersion};
@@ -124,6 +124,7 @@ pub struct Engine {
     /// Exclusive instances that may start, and when that confirmation was requested.
     confirmed: (BTreeSet<InstanceId>, Duration),
     held: Held,
+    sidecars: Sidecars,
 }
 
 impl Engine {
@@ -140,6 +141,7 @@ impl Engine {
             found: BTreeMap::new(),
             confirmed: Default::default(),
             held: Held::new(),
+            sidecars: Sidecars::new(),
         }
     }
 
@@ -175,6 +177,11 @@ impl Engine {
     /// Records the instances that the disk floor keeps from starting.
     pub(crate) fn hold(&mut self, held: Held) {
         self.held = held;
+    }
+
+    /// Records the status of the sidecars, for the next step.
+    pub(crate) fn note_sidecars(&mut self, sidecars: Sidecars) {
+        self.sidecars = sidecars;
     }
 
     /// Adopts the containers found running at startup. Call after the first view.
@@ -228,6 +235,7 @@ impl Engine {
             let absent = || Track::absent(id, &assignment.instance.observed, now);
             let track = self.tracks.entry(id).or_insert_with(absent);
             track.begin_after(begun);
+            track.follow_sidecars(self.sidecars.get(&id).map(Vec::as_slice));
             track.follow_hold(self.held.get(&id).map(String::as_str), now);
         }
 

@@ -38,18 +38,21 @@ pub use answer::Answer;
 pub use run::{Agent, Config, acted, spawn};
 
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
+use nodectl_model::app::sidecar::SidecarStatus;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::layer_files::KeptLayer;
 use nodectl_model::app::{Health, StopPolicy};
 use nodectl_model::command::Report;
 use nodectl_model::ids::{InstanceId, ProcessKey};
 use nodectl_model::instance::Exit;
-use nodectl_model::project::Assignment;
+use nodectl_model::project::{Assignment, Assignments};
 use nodectl_model::routes::counted::Unanswered;
 use nodectl_runtime::network::incoming::Incoming;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// A container that was found running when the agent came up.
 #[derive(Clone, Debug)]
@@ -68,9 +71,12 @@ pub struct Ended {
     pub log_tail: Vec<String>,
 }
 
+/// The status of the sidecars of each instance that has any on this node.
+pub type Sidecars = BTreeMap<InstanceId, Vec<SidecarStatus>>;
+
 /// The agent's operations on this host's containers. Each is complete when it returns.
 pub trait Containers: Send + Sync + 'static {
-    /// Fetches, unpacks, creates and starts. Leaves nothing behind on an error.
+    /// Fetches, unpacks, creates and starts. Leaves nothing behind on an error, except sidecars.
     fn start(
         &self,
         assignment: &Assignment,
@@ -83,6 +89,15 @@ pub trait Containers: Send + Sync + 'static {
         attempt: u32,
         policy: &StopPolicy,
     ) -> impl Future<Output = ()> + Send;
+    /// Stops the instance's sidecars, which outlast its attempts.
+    fn stop_sidecars(&self, _instance: InstanceId) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+    fn sidecars(&self) -> watch::Receiver<Sidecars> {
+        watch::channel(Sidecars::new()).1
+    }
+    /// Called with the current view before each step.
+    fn follow(&self, _assigned: &Assignments) {}
     /// Runs the attempt's `pre_stop` command within its time limit, unless it has none or it has run. Returns
     /// its failure, for users.
     fn pre_stop(

@@ -11,10 +11,11 @@ use super::probe::{self, Probe};
 use super::reporter::{Reporter, Sightings};
 use super::stop::Stop;
 use super::track::Seen;
-use super::{Adopted, Containers, Ended, Gate, StatusSink};
+use super::{Adopted, Containers, Ended, Gate, Sidecars, StatusSink};
 use nodectl_base::background;
 use nodectl_base::clock;
 use nodectl_model::ids::{InstanceId, ViewVersion};
+use nodectl_model::instance::Phase;
 use nodectl_model::project::Assignments;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -74,6 +75,7 @@ struct Loop<C, G> {
     probes: HashMap<InstanceId, AbortOnDropHandle<()>>,
     assignments: watch::Receiver<Assignments>,
     held: watch::Receiver<Held>,
+    sidecars: watch::Receiver<Sidecars>,
     restart_turns: Arc<RestartTurns>,
     seen: mpsc::UnboundedSender<(InstanceId, u32, Seen)>,
     /// Written before `Seen::Stopped` is sent, and reported with it.
@@ -104,6 +106,7 @@ pub fn spawn<C: Containers, G: Gate>(
     let looped = Loop {
         engine: Engine::new(memory, config.drain),
         begun: Instant::now(),
+        sidecars: containers.sidecars(),
         containers,
         gate,
         acted_file: config.acted_file,
@@ -172,6 +175,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                     self.engine.confirm(instances, asked);
                 }
                 Ok(()) = self.held.changed() => self.engine.hold(self.held.borrow_and_update().clone()),
+                Ok(()) = self.sidecars.changed() => {}
                 Some(end) = ended.recv() => {
                     // A hold is published before its container is stopped.
                     if self.held.has_changed().unwrap_or(false) {
@@ -210,6 +214,9 @@ impl<C: Containers, G: Gate> Loop<C, G> {
 
     /// Steps the engine. Returns how long to sleep if no event arrives.
     fn take_step(&mut self) -> Option<Duration> {
+        self.containers.follow(self.engine.assigned());
+        self.engine.note_sidecars(self.sidecars.borrow_and_update().clone());
+
         let now = self.now();
         let (effects, wake_at) = self.engine.step(now);
         self.perform(effects);
@@ -299,6 +306,9 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 self.perform(effects.into_iter().collect());
             }
             Effect::Report { instance, mut observed } => {
+                if observed.phase == Phase::Stopped || observed.has_exited() {
+                    self.stop_sidecars(instance);
+                }
                 if observed.address.is_none() {
                     observed.portless_ip = self.containers.ip(instance, observed.attempt);
                 }
@@ -308,9 +318,18 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                 observed.kept_layers = self.containers.kept_layers(instance);
                 self.reporter.put(instance, observed);
             }
-            Effect::Forget { instance } => self.reporter.forget(instance),
+            Effect::Forget { instance } => {
+                self.stop_sidecars(instance);
+                self.reporter.forget(instance);
+            }
             Effect::Remember(memory) => self.remember(&memory),
         }
+    }
+
+    /// For an instance that ends without a planned stop.
+    fn stop_sidecars(&self, instance: InstanceId) {
+        let containers = self.containers.clone();
+        background::spawn(async move { containers.stop_sidecars(instance).await });
     }
 
     fn start_probe(&mut self, mut probe: Probe) {

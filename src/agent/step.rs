@@ -166,11 +166,11 @@ fn run(assignment: &Assignment, track: &mut Track, may_start: bool, now: Timesta
 fn stop(track: &mut Track, step: &mut Step) {
     let id = track.instance;
     match track.state {
-        State::Idle { .. } => {
+        State::Idle { .. } if !track.has_sidecars() => {
             track.finish();
             step.report(id);
         }
-        State::Up | State::Killed => {
+        State::Idle { .. } | State::Up | State::Killed => {
             track.begin_stop();
             step.actions.push(Action::Stop { instance: id, attempt: track.attempt });
             step.report(id);

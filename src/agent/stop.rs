@@ -1,4 +1,4 @@
-//! The steps of a planned stop: drain the requests, run `pre_stop`, and signal.
+//! The steps of a planned stop: drain the requests, run `pre_stop`, signal, and stop the sidecars.
 //!
 //! Requests may take their route's timeout, and streams only the shorter drain time.
 //!
@@ -53,6 +53,8 @@ impl<C: Containers, G: Gate> Stop<'_, C, G> {
         }
 
         let was_killed = !policy.grace.is_zero() && signalled_at.elapsed() >= policy.grace;
+        self.containers.stop_sidecars(self.instance).await;
+
         let is_of_project =
             self.assignment.as_ref().is_some_and(|it| it.release.spec.project_name().is_some());
         let kill = was_killed.then(|| kill_message(policy.grace, is_of_project));

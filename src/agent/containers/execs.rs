@@ -65,9 +65,12 @@ impl Drop for Exec {
 }
 
 impl Host {
-    /// `None` if the instance does not run.
-    pub fn begin_exec(&self, instance: InstanceId) -> Option<Exec> {
-        let WatchedContainer { container, execs, .. } = self.newest(instance)?;
+    /// `None` if the instance, or its `sidecar`, does not run.
+    pub fn begin_exec(&self, instance: InstanceId, sidecar: Option<&str>) -> Option<Exec> {
+        let (container, execs) = match sidecar {
+            Some(name) => (self.group(instance)?.container_of(name)?, Arc::<Execs>::default()),
+            None => self.newest(instance).map(|watched| (watched.container, watched.execs))?,
+        };
         execs.running.fetch_add(1, Ordering::Relaxed);
         Some(Exec { container, execs })
     }
@@ -77,6 +80,7 @@ impl Host {
     pub(crate) fn write_mark(&self, instance: InstanceId) -> u64 {
         self.newest(instance).map_or(0, |WatchedContainer { container, execs, .. }| {
             written_by(&container).disk_bytes
+                + self.sidecars_of(instance).iter().map(|it| written_by(it).disk_bytes).sum::<u64>()
                 + execs.ended.load(Ordering::Relaxed)
                 + u64::from(container.attempt())
         })

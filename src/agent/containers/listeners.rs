@@ -1,11 +1,14 @@
 //! Finds the ports that a container listens on, to check a port without connecting and to explain a refusal.
 
+use super::Group;
 use crate::check::ConnectError;
 use nodectl_model::reason::{Message, Reason};
+use nodectl_runtime::Container;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
@@ -15,12 +18,22 @@ const READ_INTERVAL: Duration = Duration::from_millis(500);
 const SHOWN_MAX: usize = 5;
 /// `TCP_LISTEN` in /proc/net/tcp.
 const LISTENING: &str = "0A";
+/// The position of a socket's inode in its line there.
+const INODE_FIELD: usize = 9;
 
-/// The listening sockets of one container, and the time at which they were read.
-#[derive(Default)]
-pub(super) struct Listeners(Mutex<Option<(Instant, BTreeSet<SocketAddr>)>>);
+/// The listening sockets of one container.
+pub(super) struct Listeners {
+    /// With the time at which they were read.
+    cached: Mutex<Option<(Instant, BTreeSet<SocketAddr>)>>,
+    /// Its sidecars' sockets are in the same table, and must not pass for the app's.
+    group: Option<Arc<Group>>,
+}
 
 impl Listeners {
+    pub(super) fn beside(group: Option<Arc<Group>>) -> Self {
+        Self { cached: Mutex::new(None), group }
+    }
+
     /// The message for the closed `port`, which names the addresses on which the app listens instead.
     pub(super) async fn explain(&self, error: &ConnectError, pid: i32, port: u16) -> Message {
         explain(error, &self.sockets(pid).await, port)
@@ -42,12 +55,13 @@ impl Listeners {
     }
 
     async fn sockets(&self, pid: i32) -> BTreeSet<SocketAddr> {
-        let mut cached = self.0.lock().await;
+        let mut cached = self.cached.lock().await;
         let (read_at, sockets) = cached.get_or_insert_with(|| (Instant::now(), BTreeSet::new()));
         // In trial mode, the table has the sockets of the whole host.
         if read_at.elapsed() >= READ_INTERVAL && !nodectl_base::trial::is_enabled() {
             *read_at = Instant::now();
-            *sockets = tokio::task::spawn_blocking(move || read(pid)).await.unwrap_or_default();
+            let sidecars = self.group.as_ref().map(|group| group.containers()).unwrap_or_default();
+            *sockets = tokio::task::spawn_blocking(move || read(pid, &sidecars)).await.unwrap_or_default();
         }
         sockets.clone()
     }
@@ -79,10 +93,30 @@ fn explain(error: &ConnectError, sockets: &BTreeSet<SocketAddr>, port: u16) -> M
 }
 
 /// The kernel lists the listening sockets first.
-fn read(pid: i32) -> BTreeSet<SocketAddr> {
-    let files =
-        ["tcp", "tcp6"].into_iter().filter_map(|name| File::open(format!("/proc/{pid}/net/{name}")).ok());
-    files.flat_map(|file| BufReader::new(file).lines().skip(1).map_while(|line| parse(&line.ok()?))).collect()
+fn read(pid: i32, sidecars: &[Container]) -> BTreeSet<SocketAddr> {
+    let foreign: BTreeSet<String> =
+        sidecars.iter().flat_map(Container::pids).flat_map(socket_inodes).collect();
+    let mut sockets = BTreeSet::new();
+    for file in
+        ["tcp", "tcp6"].into_iter().filter_map(|name| File::open(format!("/proc/{pid}/net/{name}")).ok())
+    {
+        for line in BufReader::new(file).lines().skip(1).map_while(Result::ok) {
+            let Some(socket) = parse(&line) else { break };
+            if line.split_whitespace().nth(INODE_FIELD).is_none_or(|inode| !foreign.contains(inode)) {
+                sockets.insert(socket);
+            }
+        }
+    }
+    sockets
+}
+
+fn socket_inodes(pid: i32) -> Vec<String> {
+    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let inode_of = |descriptor: std::fs::DirEntry| {
+        let target = std::fs::read_link(descriptor.path()).ok()?;
+        Some(target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned())
+    };
+    descriptors.filter_map(inode_of).collect()
 }
 
 /// `None` unless the socket listens. An address consists of hexadecimal words in the host's byte order.
@@ -113,7 +147,8 @@ mod tests {
         let sockets: [SocketAddr; 3] =
             ["0.0.0.0:3306", "127.0.0.1:6379", "[::]:8080"].map(|text| text.parse().unwrap());
         let never_stale = Instant::now() + Duration::from_secs(3600);
-        let listeners = Listeners(Mutex::new(Some((never_stale, BTreeSet::from(sockets)))));
+        let cached = Mutex::new(Some((never_stale, BTreeSet::from(sockets))));
+        let listeners = Listeners { cached, group: None };
 
         for (port, is_open) in [(3306, true), (6379, false), (8080, false), (80, false)] {
             assert_eq!(listeners.is_open(0, port).await, is_open, "port {port}");

@@ -83,14 +83,15 @@ impl Host {
     /// The instances that mount one of the volumes, without a release command.
     pub fn volume_users(&self, keys: &[VolumeKey]) -> Vec<Container> {
         let mut users = self.volume_writers(keys);
-        users.retain(|container| !container.is_guest());
+        users.retain(|container| !container.is_guest() && !is_sidecar(container));
         users
     }
 
-    /// The instances and guests that mount one of the volumes.
+    /// The instances, guests and sidecars that mount one of the volumes.
     pub fn volume_writers(&self, keys: &[VolumeKey]) -> Vec<Container> {
         let dirs: Vec<_> = keys.iter().map(|key| self.volumes.folder(key)).collect();
         let mut writers = self.guests.lock().expect("no panic while it is held").clone();
+        writers.extend(self.all_groups().iter().flat_map(|group| group.containers()));
         let running = self.running.lock().expect("no panic while it is held");
         writers.extend(running.values().map(|watched| watched.container.clone()));
         writers.retain(|container| dirs.iter().any(|dir| has_mounted(container, dir)));
@@ -140,7 +141,9 @@ impl Host {
             let instance = container.instance();
             self.pauses.set_end(instance, Instant::now() + limit);
             let paused = match container.pause(limit).await {
-                Err(_) if container.is_guest() && container.pids().is_empty() => continue,
+                Err(_) if (container.is_guest() || is_sidecar(&container)) && container.pids().is_empty() => {
+                    continue;
+                }
                 paused => paused.map_err(|error| error.to_string())?,
             };
             self.pauses.set_end(instance, Instant::now() + limit);
@@ -167,6 +170,10 @@ impl Host {
             mounting.iter().filter(|reserved| **reserved == dir).count() > started
         })
     }
+}
+
+fn is_sidecar(container: &Container) -> bool {
+    container.attempt() >= nodectl_runtime::group::FIRST_SIDECAR_ATTEMPT
 }
 
 fn has_mounted(container: &Container, dir: &Path) -> bool {

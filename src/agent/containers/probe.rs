@@ -4,12 +4,12 @@ use super::{Host, with_secrets};
 use crate::redact::hide;
 use crate::{Answer, Containers, check};
 use nodectl_model::app::front_page::{FrontPage, PageOutcome, PageReply, REQUEST_TIMEOUT};
-use nodectl_model::app::{Check, Health};
+use nodectl_model::app::{Check, Health, ProcessSpec};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
 use nodectl_model::reason::Reason;
-use nodectl_runtime::{ExecSpec, State};
-use std::net::SocketAddr;
+use nodectl_runtime::{Container, ExecSpec, State};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -137,5 +137,32 @@ impl Host {
         answer.with_oom_kill(|| {
             self.get(instance, attempt).is_some_and(|it| it.container.stats().oom_kills > 0)
         })
+    }
+}
+
+/// Runs the health check of a container that the node cannot reach, over a socket in its own network.
+pub(super) async fn probe_from_inside(
+    container: &Container,
+    process: &ProcessSpec,
+    address: Ipv4Addr,
+) -> Answer {
+    let health = &process.health;
+    if let Check::Command { command } = &health.check {
+        let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
+        return check::command(container, spec, health.timeout).await;
+    }
+    let Some(port) = health.target.port.or(process.port) else { return Answer::Well };
+
+    let address = SocketAddr::from((address, port));
+    let connecting = async { container.loopback_socket().await?.connect(address).await };
+    match (check::connect_by(connecting, port, health.timeout).await, &health.check) {
+        (Err(error), _) => error.into(),
+        (Ok(stream), Check::Http { path }) => {
+            check::http_over(stream, address, path, &health.target, health.timeout).await
+        }
+        (Ok(stream), Check::Grpc { service }) => {
+            crate::grpc_check::run(stream, address, service, health.timeout).await
+        }
+        (Ok(_), _) => Answer::Well,
     }
 }

@@ -5,7 +5,7 @@
 
 use super::scratch::hold_lease;
 use super::tasks::TASK_BIT;
-use super::{Host, exit_of, remove, start_failure};
+use super::{Group, Host, exit_of, remove, start_failure};
 use crate::front_page::request;
 use nodectl_base::{background, clock};
 use nodectl_model::app::front_page::{FrontPage, PageOutcome};
@@ -14,6 +14,7 @@ use nodectl_model::instance::Exit;
 use nodectl_model::project::Assignment;
 use nodectl_runtime::{BootTime, Container, Launch};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -52,8 +53,8 @@ impl Host {
                 true => Err(TrialError::NodeStopping),
                 false => self.start_trial(&assignment).await,
             };
-            let container = match started {
-                Ok(container) => container,
+            let (container, group) = match started {
+                Ok(started) => started,
                 Err(error) => return drop(reply.send(Err(error))),
             };
 
@@ -78,6 +79,9 @@ impl Host {
             }
 
             remove(&container).await;
+            if let Some(group) = group {
+                self.stop_group(&group).await;
+            }
             if let Some(log_dir) = self.runtime.log_dir(container.name()) {
                 let _ = tokio::fs::remove_dir_all(log_dir).await;
             }
@@ -85,13 +89,32 @@ impl Host {
         verdict.await.unwrap_or(Err(TrialError::NodeStopping))
     }
 
-    async fn start_trial(&self, assignment: &Assignment) -> Result<Container, TrialError> {
+    async fn start_trial(
+        &self,
+        assignment: &Assignment,
+    ) -> Result<(Container, Option<Arc<Group>>), TrialError> {
         let launch = self.prepare_task(assignment).await.map_err(TrialError::NotStarted)?;
         let id = clock::random_u64() | TASK_BIT;
         // No app can have this name, so `nodectl logs` never lists the container.
         let name = format!("_tasks/trial.{}", id as u32);
-        let launch = Launch { instance: InstanceId(id), name, lease: Some(BootTime::now()), ..launch };
-        self.runtime.start(launch).await.map_err(|error| TrialError::NotStarted(start_failure(error)))
+        let launch = Launch { instance: InstanceId(id), name, ..launch };
+        let group = self.open_group(assignment, &launch).await.map_err(TrialError::NotStarted)?;
+
+        let started = self.start_leased(group.as_ref(), launch).await;
+        if started.is_err()
+            && let Some(group) = &group
+        {
+            self.stop_group(group).await;
+        }
+        Ok((started.map_err(TrialError::NotStarted)?, group))
+    }
+
+    async fn start_leased(&self, group: Option<&Arc<Group>>, launch: Launch) -> Result<Container, String> {
+        if let Some(group) = group {
+            self.start_sidecars(group).await?;
+        }
+        let launch = Launch { lease: Some(BootTime::now()), ..launch };
+        self.start_in(group.map(|group| &**group), launch).await.map_err(start_failure)
     }
 }
 

@@ -3,10 +3,11 @@
 //! The container has only loopback, and at most a private network with its `companions`; probes
 //! use a socket inside its namespace. It holds a lease, so its shim kills it if this process dies.
 
+use super::probe::probe_from_inside;
 use super::tasks::TASK_BIT;
 use super::{Given, Host, LAST_WORDS, OnFailure, exit_of, remove, start_failure, with_secrets};
+use crate::Answer;
 use crate::redact::hide;
-use crate::{Answer, check};
 use nodectl_base::clock;
 use nodectl_model::app::{Check, ProcessSpec};
 use nodectl_model::ids::InstanceId;
@@ -14,7 +15,7 @@ use nodectl_model::project::Assignment;
 use nodectl_model::syntax::quantity::Span;
 use nodectl_runtime::launch::OWN_ADDRESS;
 use nodectl_runtime::{BootTime, Container, ExecSpec, Launch, Mount};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
@@ -269,7 +270,7 @@ async fn wait_until_healthy(
     let health = &process.health;
     let began = Instant::now();
     loop {
-        let reason = match probe(container, process, address).await {
+        let reason = match probe_from_inside(container, process, address).await {
             Answer::Well | Answer::Degraded(_) => return Ok(()),
             Answer::Maintenance(reason)
             | Answer::Unwell(reason)
@@ -283,27 +284,5 @@ async fn wait_until_healthy(
 
         // Often at first, so that a quick start is timed well.
         tokio::time::sleep((began.elapsed() / 10).min(health.interval).max(PROBE_INTERVAL)).await;
-    }
-}
-
-async fn probe(container: &Container, process: &ProcessSpec, address: Ipv4Addr) -> Answer {
-    let health = &process.health;
-    if let Check::Command { command } = &health.check {
-        let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
-        return check::command(container, spec, health.timeout).await;
-    }
-    let Some(port) = health.target.port.or(process.port) else { return Answer::Well };
-
-    let address = SocketAddr::from((address, port));
-    let connecting = async { container.loopback_socket().await?.connect(address).await };
-    match (check::connect_by(connecting, port, health.timeout).await, &health.check) {
-        (Err(error), _) => error.into(),
-        (Ok(stream), Check::Http { path }) => {
-            check::http_over(stream, address, path, &health.target, health.timeout).await
-        }
-        (Ok(stream), Check::Grpc { service }) => {
-            crate::grpc_check::run(stream, address, service, health.timeout).await
-        }
-        (Ok(_), _) => Answer::Well,
     }
 }

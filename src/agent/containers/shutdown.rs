@@ -15,6 +15,7 @@ impl Host {
             watched.stop(None, None).await;
         });
         futures_util::future::join_all(stops).await;
+        self.stop_all_groups().await;
     }
 
     fn watched(&self) -> Vec<WatchedContainer> {

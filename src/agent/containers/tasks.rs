@@ -1,11 +1,12 @@
 //! The agent's services to tasks, whose containers it does not supervise.
 
-use super::{Host, MountReservation};
+use super::{Group, Host, MountReservation};
 use nodectl_base::clock;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
 use nodectl_runtime::launch::OWN_ADDRESS;
 use nodectl_runtime::{Container, Launch};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedRwLockReadGuard;
 
@@ -95,29 +96,35 @@ impl Host {
         Ok(())
     }
 
-    /// Starts a container that the caller must remove. The node's shutdown waits for the guard.
-    pub async fn start_task(
+    /// Starts the holder of a task's sidecars; `None` if it has none. The caller must stop the group.
+    pub(crate) async fn open_task_group(
         &self,
-        mut launch: Launch,
+        assignment: &Assignment,
+        launch: &Launch,
+    ) -> Result<Option<Arc<Group>>, String> {
+        let is_closed = self.is_closed.read().await;
+        if *is_closed {
+            return Err("the node is stopping".into());
+        }
+
+        let mut launch = as_task(launch.clone());
+        // The logs of its sidecars get directories of their own.
+        launch.name = format!("_tasks/task.{}", launch.instance.0);
+        self.open_group(assignment, &launch).await
+    }
+
+    /// Starts a container that the caller must remove. The node's shutdown waits for the guard.
+    pub(crate) async fn start_task(
+        &self,
+        launch: Launch,
+        group: Option<&Group>,
     ) -> Result<(Container, OwnedRwLockReadGuard<bool>), String> {
         let is_closed = self.is_closed.clone().read_owned().await;
         if *is_closed {
             return Err("the node is stopping".into());
         }
 
-        // A task calls its app's instances by the app's names, and does not stand in for them.
-        launch.hosts.retain(|(address, _)| *address != OWN_ADDRESS);
-        if let Some(caller) = &mut launch.caller {
-            caller.server = None;
-        }
-
-        // No app can have this name, so `nodectl logs` never lists the container.
-        let launch = Launch {
-            instance: InstanceId(clock::random_u64() | TASK_BIT),
-            name: "_tasks/task.0".into(),
-            ..launch
-        };
-        let container = self.runtime.start(launch).await.map_err(super::start_failure)?;
+        let container = self.start_in(group, as_task(launch)).await.map_err(super::start_failure)?;
         if container.is_guest() {
             self.guests.lock().expect("no panic while it is held").push(container.clone());
         }
@@ -129,4 +136,15 @@ impl Host {
         super::remove(container).await;
         self.guests.lock().expect("no panic while it is held").retain(|it| it.key() != container.key());
     }
+}
+
+fn as_task(mut launch: Launch) -> Launch {
+    // A task calls its app's instances by the app's names, and does not stand in for them.
+    launch.hosts.retain(|(address, _)| *address != OWN_ADDRESS);
+    if let Some(caller) = &mut launch.caller {
+        caller.server = None;
+    }
+
+    // No app can have this name, so `nodectl logs` never lists the container.
+    Launch { instance: InstanceId(clock::random_u64() | TASK_BIT), name: "_tasks/task.0".into(), ..launch }
 }

@@ -91,7 +91,7 @@ impl Run {
 
         // Ends the container even if this process is killed and never restarts.
         launch.options.idle_for = Some(self.spec.run_timeout());
-        let (container, _delays_shutdown) = self.host.start_task(launch).await.map_err(cannot_run)?;
+        let (container, _delays_shutdown) = self.host.start_task(launch, None).await.map_err(cannot_run)?;
         let results = tokio::select! {
             results = self.run_all(&container, &secrets) => results,
             _ = self.instance.wait() => Ok(Vec::new()),

@@ -1,11 +1,13 @@
 //! Follows each container until it ends, cleans up after it and reports its exit.
 
+use super::listeners::Listeners;
 use super::{Host, LAST_WORDS, WatchedContainer, WithheldVolumes, exit_of, tasks, writers};
 use crate::{Adopted, Ended};
 use nodectl_base::background;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::Exit;
-use nodectl_runtime::Container;
+use nodectl_runtime::group::{FIRST_SIDECAR_ATTEMPT, HOLDER_ATTEMPT};
+use nodectl_runtime::{Container, State};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -15,7 +17,12 @@ impl Host {
     /// any other exit.
     pub async fn adopt(&self) -> Vec<Adopted> {
         let mut newest: BTreeMap<InstanceId, Container> = BTreeMap::new();
+        let mut grouped = Vec::new();
         for container in self.runtime.adopt().await {
+            if !(HOLDER_ATTEMPT + 1..FIRST_SIDECAR_ATTEMPT).contains(&container.attempt()) {
+                grouped.push(container);
+                continue;
+            }
             let older = match newest.get(&container.instance()) {
                 _ if tasks::is_task(&container) => Some(container),
                 Some(known) if known.attempt() >= container.attempt() => Some(container),
@@ -27,8 +34,17 @@ impl Host {
             }
         }
 
+        self.adopt_groups(grouped, &newest).await;
+
         let mut adopted = Vec::new();
         for container in newest.into_values() {
+            // Its network has ended with its holder.
+            let has_holder =
+                self.group(container.instance()).is_some_and(|it| it.holder().state() == State::Running);
+            if container.is_member() && !has_holder {
+                container.kill().await;
+            }
+
             adopted.push(Adopted {
                 instance: container.instance(),
                 attempt: container.attempt(),
@@ -46,13 +62,14 @@ impl Host {
         let key = (container.instance(), container.attempt());
         let (tell_removed, removed) = watch::channel(false);
         let restraint = Arc::<writers::Restraint>::default();
+        let group = self.group(key.0);
         let watched = WatchedContainer {
             restraint: restraint.clone(),
             container: container.clone(),
             removed,
             execs: Arc::default(),
             link: Arc::default(),
-            listeners: Arc::default(),
+            listeners: Arc::new(Listeners::beside(group.clone())),
             has_answered: Arc::default(),
             last_status: Arc::default(),
             pre_stop: Arc::default(),
@@ -69,6 +86,11 @@ impl Host {
             let exit = withheld.judge_exit(exit, container.mounts());
             remove(&container).await;
             _ = tokio::task::spawn_blocking(move || drop(withheld)).await;
+            // A sidecar may be the one that fills the disk.
+            let has_filled_disk = restraint.lock().stop_reason.is_some();
+            if let Some(group) = group.filter(|group| has_filled_disk || group.ends_with_attempt()) {
+                host.stop_group(&group).await;
+            }
             host.running.lock().expect("no panic while it is held").remove(&key);
             tell_removed.send_replace(true);
             let _ = host.ended.send(Ended { instance: key.0, attempt: key.1, exit, log_tail });

@@ -1,6 +1,7 @@
 //! Pauses and stops the containers that are filling the disk. `crate::disk` decides which.
 
 use super::{Host, WatchedContainer};
+use crate::Containers;
 use crate::disk::{SharedStatus, Status};
 use nodectl_base::background;
 use nodectl_model::ids::InstanceId;
@@ -71,8 +72,9 @@ impl Host {
     /// The pause outlasts the node process, since the writer would otherwise fill the disk during a restart.
     pub(crate) async fn pause_writer(&self, container: &Container) -> io::Result<()> {
         let _turn = tokio::time::timeout(FREEZE_TIMEOUT, self.pauses.turn.lock()).await?;
-        let container = container.clone();
-        tokio::task::spawn_blocking(move || container.hold(FREEZE_TIMEOUT)).await?
+        let mut all = self.sidecars_of(container.instance());
+        all.push(container.clone());
+        tokio::task::spawn_blocking(move || all.iter().try_for_each(|it| it.hold(FREEZE_TIMEOUT))).await?
     }
 
     pub(crate) fn explain_pause(&self, instance: InstanceId, reason: String) {
@@ -95,9 +97,16 @@ impl Host {
     }
 
     pub(crate) fn resume_writer(&self, instance: InstanceId) {
+        self.sidecars_of(instance).iter().for_each(Container::release);
         if let Some(watched) = self.newest(instance) {
             watched.restraint.resume(&watched.container);
         }
+    }
+
+    /// Stops the sidecars of an instance that is between two attempts.
+    pub(crate) fn stop_writing_sidecars(&self, instance: InstanceId) {
+        let host = self.clone();
+        background::spawn(async move { host.stop_sidecars(instance).await });
     }
 
     /// Does not wait for the stop, because another writer may be next.

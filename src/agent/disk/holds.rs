@@ -105,7 +105,9 @@ impl Holds {
     /// stops or is replaced.
     pub async fn stop(&mut self, assignment: &Assignment, cause: Cause<'_>, is_short: impl Fn() -> bool) {
         let instance = &assignment.instance;
-        let Some(container) = self.host.running(instance.id) else { return };
+        let Some(container) = self.host.running(instance.id) else {
+            return self.host.stop_writing_sidecars(instance.id);
+        };
         if self.held.get(&instance.id).is_some_and(|(measure, _)| !matches!(measure, Measure::Replaced(_))) {
             return;
         }

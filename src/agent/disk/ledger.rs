@@ -26,7 +26,7 @@ const UNWRITTEN_REST: Duration = Duration::from_secs(900);
 /// A directory that instances write to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
-    /// The writable layer of an instance's attempt.
+    /// The writable layer of an instance's attempt, or of a sidecar's.
     Layer(InstanceId, u32),
     Volume(VolumeKey),
 }
@@ -103,7 +103,7 @@ pub(super) fn accounts(host: &Host, view: &Assignments) -> Vec<Account> {
             accounts.entry(place).or_insert(new).writers.push(assignment.clone());
         };
 
-        if let Some(container) = host.running(instance.id) {
+        for container in host.running(instance.id).into_iter().chain(host.sidecars_of(instance.id)) {
             charge(Place::Layer(instance.id, container.attempt()), container.writable_layer(), None);
         }
         for (key, size_bytes) in written_volumes(assignment) {

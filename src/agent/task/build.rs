@@ -246,6 +246,8 @@ impl Executor for Job {
         let secrets: Vec<_> = masked.map(|(_, secret)| secret.clone()).collect();
         let sandbox = Sandbox {
             runner: &self.runner,
+            containers: &self.runner.containers,
+            group: None,
             session: &self.session,
             terminal: None,
             is_offline: command.is_offline,

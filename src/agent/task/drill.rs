@@ -56,6 +56,8 @@ fn prepare(
     let process = spec.processes.get_mut(&run.process).ok_or(ScratchError::UndefinedProcess)?;
     // A host path leads to production even when it is read-only, since it may hold a socket.
     process.mounts.retain(|mount| !matches!(mount.source, Source::Host { .. }));
+    // Their work is with the outside world, which a drill cannot reach.
+    process.sidecars.clear();
     process.env.insert("NODECTL_DRILL".into(), "1".into());
 
     let (mut volumes, mut restored_dumps) = (Vec::new(), Vec::new());

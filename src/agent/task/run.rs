@@ -2,7 +2,7 @@
 
 use super::sandbox::Sandbox;
 use super::{Input, Runner, Session};
-use crate::containers::{Given, Secrets};
+use crate::containers::{Given, Secrets, TaskVolumes};
 use futures_util::{StreamExt, stream};
 use nodectl_build::executor::{Failure, Result};
 use nodectl_model::app::network::NetworkSpec;
@@ -15,6 +15,7 @@ use nodectl_model::project::Assignment;
 use nodectl_model::task::Task;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1::{ExecEof, ExecStart, exec_input};
+use nodectl_runtime::Launch;
 use std::sync::Arc;
 
 const RETRY: Backoff = Backoff::from_secs(1, 60);
@@ -48,7 +49,7 @@ impl Secrets for SentSecrets {
 
 impl Runner {
     /// Runs the command until it succeeds or has no retries left, and notes the result in `task`.
-    pub async fn run(&self, run: &Run, session: &Session, mut input: Input, task: &mut Task) -> Result<()> {
+    pub async fn run(&self, run: &Run, session: &Session, input: Input, task: &mut Task) -> Result<()> {
         let assignment = run.assignment(task);
         let containers = match &run.secrets {
             Some(secrets) => self.containers.clone().with_secrets(Arc::new(SentSecrets(secrets.clone()))),
@@ -67,8 +68,11 @@ impl Runner {
             session.log_to(None);
         }
 
+        let group = containers.open_task_group(&assignment, &launch).await.map_err(Failure)?;
         let sandbox = Sandbox {
             runner: self,
+            containers: &containers,
+            group: group.as_ref(),
             session,
             terminal: run.exec.terminal.then_some(size),
             is_offline: false,
@@ -79,32 +83,46 @@ impl Runner {
             accepts_command_line: !run.exec.command.is_empty(),
         };
 
-        let mut delay = RETRY.first;
-        loop {
-            let exit = sandbox.execute(launch.clone(), &mut input).await?;
-            let was_interrupted = exit.status == 128 + libc::SIGINT;
-            if exit.status == 0 || was_interrupted || task.attempts > task.retries {
-                let (status, refusal) =
-                    volumes.judge(exit.status, &launch).filter(|_| !was_interrupted).unzip();
-                task.exit_status = Some(status.unwrap_or(exit.status));
-                task.message = exit.reason.or(refusal).unwrap_or_default();
-                return Ok(());
-            }
-
-            session
-                .log(&format!(
-                    "attempt {} exited with status {}; retrying in {delay:?}",
-                    task.attempts, exit.status
-                ))
-                .await;
-
-            session.interruptible(tokio::time::sleep(delay)).await?;
-            delay = RETRY.after(delay);
-            task.attempts += 1;
-
-            // Standard input cannot be replayed.
-            input = stream::iter([exec_input::Input::Eof(ExecEof {})]).chain(input).boxed();
+        let result = run_with_retries(&sandbox, &launch, &volumes, input, task).await;
+        if let Some(group) = &group {
+            containers.stop_group(group).await;
         }
+        result
+    }
+}
+
+async fn run_with_retries(
+    sandbox: &Sandbox<'_>,
+    launch: &Launch,
+    volumes: &TaskVolumes,
+    mut input: Input,
+    task: &mut Task,
+) -> Result<()> {
+    let session = sandbox.session;
+    let mut delay = RETRY.first;
+    loop {
+        let exit = sandbox.execute(launch.clone(), &mut input).await?;
+        let was_interrupted = exit.status == 128 + libc::SIGINT;
+        if exit.status == 0 || was_interrupted || task.attempts > task.retries {
+            let (status, refusal) = volumes.judge(exit.status, launch).filter(|_| !was_interrupted).unzip();
+            task.exit_status = Some(status.unwrap_or(exit.status));
+            task.message = exit.reason.or(refusal).unwrap_or_default();
+            return Ok(());
+        }
+
+        session
+            .log(&format!(
+                "attempt {} exited with status {}; retrying in {delay:?}",
+                task.attempts, exit.status
+            ))
+            .await;
+
+        session.interruptible(tokio::time::sleep(delay)).await?;
+        delay = RETRY.after(delay);
+        task.attempts += 1;
+
+        // Standard input cannot be replayed.
+        input = stream::iter([exec_input::Input::Eof(ExecEof {})]).chain(input).boxed();
     }
 }
 

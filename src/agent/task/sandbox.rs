@@ -6,6 +6,7 @@
 use super::command_line::CommandLine;
 use super::redact::Redactor;
 use super::{Input, Runner, Session, blocking, memory};
+use crate::containers::{Group, Host};
 use futures_util::StreamExt;
 use nodectl_build::executor::{Failure, Result, fail};
 use nodectl_build::layer::disk_usage;
@@ -15,6 +16,7 @@ use nodectl_proto::v1::task_event::Event;
 use nodectl_runtime::exec::client::Output;
 use nodectl_runtime::{Container, ExecSession, ExecSpec, Launch, MountSource, Stop};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -25,6 +27,8 @@ const DISK_RESERVE_BYTES: u64 = 1_000_000_000;
 
 pub(super) struct Sandbox<'a> {
     pub runner: &'a Runner,
+    /// It opens the task's secrets.
+    pub containers: &'a Host,
     pub session: &'a Session,
     /// Rows and columns.
     pub terminal: Option<(u16, u16)>,
@@ -38,6 +42,8 @@ pub(super) struct Sandbox<'a> {
     pub keep_layer: Option<&'a Path>,
     /// A user has typed the command, so a single argument may be a command line.
     pub accepts_command_line: bool,
+    /// Of the task's sidecars.
+    pub group: Option<&'a Arc<Group>>,
 }
 
 pub(super) struct Exit {
@@ -63,7 +69,11 @@ impl Sandbox<'_> {
         // Ends the container even if this process is killed and never restarts.
         launch.options.idle_for = Some(limits.timeout + stop.grace);
 
-        let started = self.runner.containers.start_task(launch).await;
+        let containers = self.containers;
+        if let Some(group) = self.group {
+            self.session.interruptible(containers.start_sidecars(group)).await?.map_err(Failure)?;
+        }
+        let started = containers.start_task(launch, self.group.map(|group| &**group)).await;
         let (container, _delays_shutdown) =
             started.map_err(|cause| Failure(cause).at("could not start the container"))?;
         let command = match line {
@@ -71,7 +81,7 @@ impl Sandbox<'_> {
             None => command,
         };
         let exit = self.execute_in(&container, command, stop, input).await;
-        self.runner.containers.remove_task(&container).await;
+        containers.remove_task(&container).await;
 
         exit
     }

@@ -6,6 +6,7 @@ mod probes;
 pub use exits::backoff;
 
 use super::Answer;
+use nodectl_model::app::sidecar::SidecarStatus;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::{Check, ProcessSpec};
 use nodectl_model::ids::InstanceId;
@@ -126,6 +127,7 @@ pub struct Track {
     /// It is idle until its disk has space.
     is_held: bool,
     awaits_exec: bool,
+    sidecars: Vec<SidecarStatus>,
 }
 
 impl Track {
@@ -175,6 +177,7 @@ impl Track {
             is_resuming: was_up,
             is_held: false,
             awaits_exec: false,
+            sidecars: Vec::new(),
         }
     }
 
@@ -204,6 +207,7 @@ impl Track {
             is_hearsay: true,
             has_exited: false,
             is_resuming: false,
+            sidecars: observed.sidecars.clone(),
             ..Track::absent(instance, observed, Timestamp::default())
         }
     }
@@ -226,7 +230,7 @@ impl Track {
         let begun = self.heard_attempt;
         if observed.attempt > self.attempt {
             match self.state {
-                State::Idle { .. } => *self = Track::absent(self.instance, observed, now),
+                State::Idle { .. } => self.replace(Track::absent(self.instance, observed, now)),
                 State::Gone => (self.attempt, self.step) = (observed.attempt, observed.step),
                 // An attempt with a lower number gets no traffic and its reports are ignored. Restart it with
                 // a higher number.
@@ -240,7 +244,7 @@ impl Track {
             }
         } else if self.is_hearsay && observed.step > self.step && self.state == State::Up {
             let address = self.address;
-            *self = Track::adopted(self.instance, self.attempt, address, observed, now);
+            self.replace(Track::adopted(self.instance, self.attempt, address, observed, now));
         }
 
         self.begin_after(begun);
@@ -250,6 +254,29 @@ impl Track {
         current.portless_ip = observed.portless_ip;
         current.kept_layers.clone_from(&observed.kept_layers);
         self.step = if current == *observed { observed.step } else { observed.step.saturating_add(1) };
+    }
+
+    /// Takes the cluster's account of the attempt. This node knows better about the sidecars.
+    fn replace(&mut self, other: Track) {
+        *self = Track { sidecars: std::mem::take(&mut self.sidecars), ..other };
+    }
+
+    /// Adds the sidecars' status to the next report. `None`: the instance has none on this node, or has just been
+    /// adopted.
+    pub(crate) fn follow_sidecars(&mut self, statuses: Option<&[SidecarStatus]>) {
+        if self.state == State::Gone || (self.state == State::Up && statuses.is_none()) {
+            return;
+        }
+        let statuses = statuses.unwrap_or_default();
+        if self.sidecars != statuses {
+            self.sidecars = statuses.to_vec();
+            self.step += 1;
+        }
+    }
+
+    /// Whether sidecars may run, even between two attempts.
+    pub(crate) fn has_sidecars(&self) -> bool {
+        !self.sidecars.is_empty()
     }
 
     /// Shifts the stored timestamps after the wall clock was adjusted by `by_ms`.
@@ -367,6 +394,7 @@ impl Track {
 
     pub fn finish(&mut self) {
         self.state = State::Gone;
+        self.sidecars.clear();
         self.ready = false;
         self.address = None;
         self.step += 1;
@@ -501,6 +529,7 @@ impl Track {
             retry_at,
             failures: self.failures,
             log_tail: self.log_tail.clone(),
+            sidecars: self.sidecars.clone(),
             ..Observed::default()
         }
     }

@@ -72,13 +72,11 @@ impl Instances {
 
         let adopted = containers.adopt().await;
         if let Some((network, direct)) = context.network.as_ref().zip(context.direct.as_ref()) {
-            let in_use =
-                adopted.iter().map(|found| format!("{}.{}", found.instance, found.attempt)).collect();
+            let attached = containers.attached();
+            let in_use = attached.iter().map(|container| container.key().to_owned()).collect();
             network.sweep(&in_use).await?;
-            for found in &adopted {
-                if let Some(container) = containers.running(found.instance) {
-                    direct.adopt(&container);
-                }
+            for container in &attached {
+                direct.adopt(container);
             }
         }
         Ok(Self { runtime, containers, leases, adopted, exits })

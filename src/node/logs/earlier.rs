@@ -36,6 +36,7 @@ impl EarlierLines {
         let query = Query {
             app: instance.app.dotted(),
             instance: Some(instance.id.0),
+            sidecar: Some(wanted.sidecar.clone().unwrap_or_default()),
             created_ms: release.created_at.unix_ms,
             since_nanos: wanted.since_unix_nanos.unwrap_or(0).max(created_nanos),
             until_nanos: Some(first.at_unix_nanos.saturating_sub(1)),
@@ -48,7 +49,8 @@ impl EarlierLines {
         while let Some((rest, lines)) = step(search).await {
             search = rest;
             for line in lines {
-                let is_wanted = wanted.earlier_attempts || line.attempt == first.attempt;
+                let is_wanted =
+                    wanted.earlier_attempts || wanted.sidecar.is_some() || line.attempt == first.attempt;
                 if is_wanted && sender.send(Ok(LogItem::Line(line))).await.is_err() {
                     return;
                 }

@@ -6,6 +6,7 @@ use nodectl_base::telemetry::Health;
 use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::direct::{Container, Containers, Offers, Paths};
 use nodectl_model::routes::policy::Caller;
+use nodectl_runtime::group::HOLDER_ATTEMPT;
 use nodectl_runtime::network::{Namespace, Namespaces, Network};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -140,6 +141,9 @@ impl DirectPaths {
 
     fn mark_draining(&self, key: &str) -> Option<(Ipv4Addr, Container)> {
         let mut all = self.attached();
+        // The network of an instance with sidecars is attached to its holder.
+        let holder = format!("{}.{HOLDER_ATTEMPT}", key.split_once('.')?.0);
+        let key = if all.contains_key(key) { key } else { holder.as_str() };
         let attached = all.get_mut(key)?;
         let container = attached.container.as_mut()?;
         container.is_draining = true;

@@ -179,8 +179,9 @@ impl NodeCalls for LocalHost {
     }
 
     async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
-        let Some(exec) = self.containers.begin_exec(request.instance) else {
-            return Err(HostError::Unable("the instance is not running: see `nodectl status`".into()));
+        let Some(exec) = self.containers.begin_exec(request.instance, request.sidecar.as_deref()) else {
+            let subject = if request.sidecar.is_some() { "sidecar" } else { "instance" };
+            return Err(HostError::Unable(format!("the {subject} is not running: see `nodectl status`")));
         };
 
         let size = request.size.map_or((24, 80), |size| (size.rows, size.columns));
@@ -223,7 +224,10 @@ async fn send_log(
     sender: &mpsc::Sender<Result<LogItem, HostError>>,
     is_gone: impl Fn() -> bool,
 ) {
-    let mut reader = logs::reader::Reader::of_instance(data_dir, instance.0, query.earlier_attempts);
+    let mut reader = match &query.sidecar {
+        Some(sidecar) => logs::reader::Reader::of_sidecar(data_dir, instance.0, sidecar),
+        None => logs::reader::Reader::of_instance(data_dir, instance.0, query.earlier_attempts),
+    };
     let wanted = logs::reader::Query {
         tail: query.tail.and_then(|tail| usize::try_from(tail).ok()),
         since: query.since_unix_nanos.map(|nanos| UNIX_EPOCH + Duration::from_nanos(nanos)),

@@ -58,10 +58,16 @@ impl Sampler {
         let readings = std::mem::take(&mut self.readings);
         // The clock is read with the CPU counters, because a wait between them would distort the rates.
         let read = move || {
-            (readings.update(&containers.running_containers()), machine::sample(&data_dir), started.elapsed())
+            let readings = readings.update(&containers.running_containers());
+            let mut instances = readings.samples();
+            for sample in &mut instances {
+                let sidecars = containers.sidecar_usage(InstanceId(sample.instance));
+                sample.cpu_us += sidecars.cpu_us;
+                sample.memory_bytes += sidecars.memory_bytes;
+            }
+            (readings, instances, machine::sample(&data_dir), started.elapsed())
         };
-        let (readings, machine, elapsed) = tokio::task::spawn_blocking(read).await?;
-        let mut instances = readings.samples();
+        let (readings, mut instances, machine, elapsed) = tokio::task::spawn_blocking(read).await?;
         self.readings = readings;
         let clock_ms = elapsed.as_millis() as u64;
 
