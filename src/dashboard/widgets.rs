@@ -80,7 +80,7 @@ pub(super) fn prose(text: &str) -> Html {
 }
 
 /// A time after a flag is part of a command, and stays as it is.
-fn with_local_times(text: &str) -> Html {
+pub(super) fn with_local_times(text: &str) -> Html {
     let mut parts = Vec::new();
     let mut follows_flag = false;
     for word in text.split_inclusive(char::is_whitespace) {

@@ -1,18 +1,14 @@
 //! Rewords the API's advice about CLI flags for the forms that have a control for the same thing.
 
 /// For the forms of pages, and for advice that a dialog's flags do not cover.
-const PHRASES: [(&str, &str); 9] = [
+const PHRASES: [(&str, &str); 8] = [
     (" (nodectl 0.9 or later; a consent in the API)", ""),
     (" (a consent in the API)", ""),
-    ("or add --allow-http", "or tick the box that allows plain http"),
     ("add --token-stdin", "connect the repository again with an access token"),
     ("connect it again with --previews", "connect it again, and tick the box for previews"),
     ("use --port, or port", "use the Port field, or port"),
     ("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give --credentials FILE", "fill in both keys,"),
-    (
-        "deploy --remove-orphans removes such apps",
-        "they keep running, unless you tick the box that removes them",
-    ),
+    ("deploy --remove-orphans removes such apps", "they keep running, unless you use --remove-orphans"),
     ("; a time without an offset is in UTC", ""),
 ];
 /// For a flag that stands for a cleared box, such as `--no-deploy`. Naming the box alone would advise the opposite.

@@ -70,16 +70,6 @@ impl v1::DeployProjectRequest {
     pub fn accepted(&self) -> Vec<String> {
         [of_leave_volumes(self.leave_volumes), self.accepted_findings.clone()].concat()
     }
-
-    /// Consents to the findings with these codes. It prefers the single field, which a server of 0.8 knows too.
-    pub fn accept_codes(&mut self, codes: &[&str]) {
-        for code in codes {
-            match *code {
-                LEFT_VOLUME => self.leave_volumes = true,
-                other => self.accepted_findings.push(other.to_owned()),
-            }
-        }
-    }
 }
 
 impl v1::ConnectRepositoryRequest {

@@ -1,65 +1,143 @@
-//! The fields with which a form consents to findings. Actions pass on the codes, and know none of them.
+//! The boxes above a dialog's button. Each appears only while a finding or a refusal asks for it, or it is ticked.
 //!
-//! A form without a plan of its own has one standing box, for volumes, because a build may leave a volume that no
-//! plan has shown.
+//! A finding's box is named `accept.ID`. Actions pass those ids on, and know none of them.
 
-use super::Form;
-use crate::pages::Context;
+use super::form::Form;
+use super::remedies;
 use maud::{Html, html};
-use nodectl_model::finding::{Finding, code};
-use nodectl_proto::v1;
+use nodectl_model::finding::{Finding, Level, code};
+use std::collections::BTreeMap;
 
-const FIELD: &str = "leave_volumes";
-const LABEL: &str = "Leave behind the volumes that are no longer mounted";
-/// For the commands that have no `--yes` with this meaning.
-const FLAG: &str = "--leave-volumes";
+const PREFIX: &str = "accept.";
+/// The value of a box, unless its consent is for one commit.
+const TICKED: &str = "on";
 
-/// The standing box of a page's form. `class` is that of its label, and `remark` follows the label's text.
-pub(crate) fn checkbox(class: &str, remark: &str) -> Html {
-    html! { label class=(class) { input type="checkbox" name=(FIELD); (LABEL) (remark) } }
+/// A box that stands for a flag, such as `--force`.
+pub(super) struct FlagBox {
+    pub name: String,
+    pub label: String,
+    pub is_on: bool,
 }
 
-/// The codes that a posted form accepts.
-pub(super) fn posted(context: &Context) -> &'static [&'static str] {
-    codes(context.is_checked(FIELD))
+struct FindingBox {
+    label: String,
+    value: String,
+    /// The plan has its finding, so the button cannot work without it.
+    is_required: bool,
 }
 
-/// Adds the standing box to a dialog whose command consents with `--yes`, and returns the accepted codes.
-pub(super) fn declare(form: &mut Form) -> &'static [&'static str] {
-    codes(form.consent_named(FIELD, "--yes", LABEL))
+/// The ids of the findings whose boxes are ticked. The command accepts each with `--accept`.
+pub(super) fn accepted(form: &mut Form) -> Vec<String> {
+    let ids = Vec::from_iter(ticked(form).into_keys());
+    for id in &ids {
+        form.option("--accept", id);
+    }
+    ids
 }
 
-/// Adds the box that stands for the `--yes` of an edit, and returns whether it is ticked.
-pub(super) fn declare_for_edit(form: &mut Form) -> bool {
-    form.consent_named(FIELD, "--yes", &format!("{LABEL}, and accept an authenticator that admits everyone"))
+/// As [`accepted`], for a command that has one `flag` for all findings.
+pub(super) fn accepted_with(form: &mut Form, flag: &str) -> Vec<String> {
+    let ids = Vec::from_iter(ticked(form).into_keys());
+    form.flag(flag, !ids.is_empty());
+    ids
 }
 
-/// As [`declare`], for `project update`.
-pub(super) fn declare_for_update(form: &mut Form) -> &'static [&'static str] {
-    codes(form.consent_named(FIELD, FLAG, LABEL))
+/// As [`accepted`], for a connected repository. Also returns the commit whose refusal has brought the boxes.
+pub(super) fn accepted_for_commit(form: &mut Form) -> (Vec<String>, String) {
+    let Some(commit) = ticked(form).into_values().find(|value| value != TICKED) else {
+        return (Vec::new(), String::new());
+    };
+    form.option("--commit", &commit);
+    (accepted(form), commit)
 }
 
-/// As [`declare`], for a connected repository, whose consent names one commit.
-pub(super) fn declare_for_commit(form: &mut Form, request: &mut v1::ConnectRepositoryRequest) {
-    let field = form.input("commit", "A commit that may leave volumes behind").hint("none");
-    request.leave_volumes_commit = field.option(FLAG);
-}
+/// The boxes that `findings` and the `refusal` ask for, and those that are ticked. `refusal` may be empty.
+pub(super) fn render(form: &Form, findings: &[Finding], refusal: &str) -> Html {
+    let messages = findings.iter().map(Finding::sentence).chain([refusal.to_owned()]);
+    let advice = String::from_iter(messages.map(|message| remedies::name_controls(form, &message)));
+    let is_asked_for = |it: &&FlagBox| {
+        it.is_on || form.offered.contains(&it.name) || advice.contains(&format!("“{}”", it.label))
+    };
 
-/// Adds a box for each of a plan's `findings` that the standing box does not cover, and then that one. Returns the
-/// accepted ids and codes.
-pub(super) fn declare_for_plan(form: &mut Form, findings: &[Finding]) -> Vec<String> {
-    let mut accepted = Vec::new();
-    for (index, finding) in findings.iter().filter(|it| it.code != code::LEFT_VOLUME).enumerate() {
-        let label = format!("Yes, {}", finding.consent_purpose().unwrap_or_default());
-        if form.consent_named(&format!("accept.{index}"), "--yes", &label) {
-            accepted.push(finding.id());
+    let ticked = ticked(form);
+    let mut boxes = BTreeMap::new();
+    for (id, value) in
+        named_in(&form.earlier_refusal).into_iter().chain(named_in(refusal)).chain(ticked.clone())
+    {
+        let subject = id.split_once(':').map(|(_, subject)| format!(" for {subject}")).unwrap_or_default();
+        let label =
+            format!("Yes, accept {}{subject}", nodectl_proto::consent::code_of(&id).replace('-', " "));
+        boxes.insert(id, FindingBox { label, value, is_required: false });
+    }
+    for finding in findings.iter().filter(|finding| finding.level == Level::NeedsConsent) {
+        // A refusal may have asked for all findings of the code.
+        if !ticked.contains_key(&finding.code) {
+            let label = format!("Yes, {}", finding.consent_purpose().unwrap_or("go ahead"));
+            let value = ticked.get(&finding.id()).map_or(TICKED, String::as_str).to_owned();
+            boxes.insert(finding.id(), FindingBox { label, value, is_required: true });
         }
     }
 
-    accepted.extend(declare(form).iter().map(ToString::to_string));
-    accepted
+    html! {
+        @for (id, it) in &boxes {
+            @let name = format!("{PREFIX}{id}");
+            label class="check consent" data-key=(name) {
+                input type="checkbox" name=(name) value=(it.value) checked[ticked.contains_key(id)] required[it.is_required];
+                (it.label)
+            }
+        }
+        @for it in form.flag_boxes.iter().filter(is_asked_for) {
+            label class="check consent" data-key=(it.name) {
+                input type="checkbox" name=(it.name) checked[it.is_on];
+                (it.label)
+            }
+        }
+    }
 }
 
-fn codes(is_ticked: bool) -> &'static [&'static str] {
-    if is_ticked { &[code::LEFT_VOLUME] } else { &[] }
+/// The value of each ticked box, by its finding's id.
+fn ticked(form: &Form) -> BTreeMap<String, String> {
+    let context = form.context();
+    let fields = context.fields.0.iter().filter(|(_, value)| form.is_posted && !value.is_empty());
+    fields.filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?.to_owned(), value.clone()))).collect()
+}
+
+/// The ids that a refusal advises to accept, each with the value of its box. The findings of a build, and those of a
+/// server's child process, arrive only in this way.
+fn named_in(refusal: &str) -> Vec<(String, String)> {
+    let words: Vec<&str> = refusal.split([' ', '\n', '`']).collect();
+    let values_of = |flag: &str| -> Vec<String> {
+        words.windows(2).filter(|pair| pair[0] == flag).map(|pair| pair[1].to_owned()).collect()
+    };
+    let is_commit = |word: &String| word.len() >= 7 && word.chars().all(|c| c.is_ascii_hexdigit());
+
+    let mut ids = values_of("--accept");
+    if words.contains(&"--leave-volumes") {
+        ids.push(code::LEFT_VOLUME.to_owned());
+    }
+    let commit = [values_of("--commit"), values_of("--leave-volumes")].concat().into_iter().find(is_commit);
+    let value = commit.unwrap_or_else(|| TICKED.to_owned());
+    ids.into_iter().map(|id| (id, value.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_brings_a_box_for_each_finding_that_it_names() {
+        let boxes = |refusal: &str| {
+            Vec::from_iter(named_in(refusal).iter().map(|(id, value)| format!("{id}={value}")))
+        };
+        assert_eq!(boxes("to consent, use --accept left-volume:shop/data.1"), ["left-volume:shop/data.1=on"]);
+        assert_eq!(
+            boxes("run: nodectl git repo set --leave-volumes 0123456789ab -a shop"),
+            ["left-volume=0123456789ab"]
+        );
+        assert_eq!(
+            boxes("nodectl git repo set --accept a --accept b:c --commit 0123456"),
+            ["a=0123456", "b:c=0123456"]
+        );
+        assert!(boxes("line 2 of the variables: expected KEY=value").is_empty());
+    }
 }

@@ -70,12 +70,21 @@ impl<'a> Field<'a> {
 
     /// Offers `values`, and starts with the first. An empty one is labelled with the hint.
     pub fn among(self, values: &[impl AsRef<str>]) -> Self {
+        let hint = self.hint.clone();
         let mut choices = Vec::new();
         for value in values {
             let value: &str = value.as_ref();
-            let label = if value.is_empty() { self.hint.as_str() } else { value };
-            choices.push((value.to_owned(), label.to_owned()));
+            choices.push((value, if value.is_empty() { hint.as_str() } else { value }));
         }
+        self.choices(&choices)
+    }
+
+    /// Offers values with their labels, and starts with the first.
+    pub fn choices(self, choices: &[(impl AsRef<str>, impl AsRef<str>)]) -> Self {
+        let choices: Vec<(String, String)> = choices
+            .iter()
+            .map(|(value, label)| (value.as_ref().to_owned(), label.as_ref().to_owned()))
+            .collect();
         let initial = choices.first().map(|(value, _)| value.clone()).unwrap_or_default();
         Self { kind: Kind::Choice(choices), initial, ..self }
     }
@@ -118,22 +127,35 @@ impl<'a> Field<'a> {
 
     /// The value, if the user has changed it. Another field keeps what somebody else may have set since.
     pub fn changed(mut self) -> Option<String> {
-        let value = self.declare().trim().to_owned();
+        let context = self.form.context();
         let name = format!("was.{}", self.name);
-        self.form.show(html! { input type="hidden" name=(name) value=(self.initial); });
-        (self.form.is_posted && value != self.form.context().field(&name)).then_some(value)
+        self.form.add_part(&name, html! { input type="hidden" name=(name) value=(self.initial); });
+
+        let is_sent = self.form.is_posted && context.fields.0.contains_key(&self.name);
+        let value = self.declare().trim().to_owned();
+        (is_sent && value != context.field(&name).trim()).then_some(value)
     }
 
     fn declare(&mut self) -> String {
+        let context = self.form.context();
+        let given = context.fields.0.get(&self.name).map(|value| value.replace("\r\n", "\n"));
+        // The link that opens a dialog may fill it in.
+        if !self.form.is_posted
+            && !self.is_secret
+            && let Some(value) = &given
+        {
+            self.initial.clone_from(value);
+        }
         let markup = self.render();
-        self.form.show(markup);
+        self.form.add_part(&self.name, markup);
         if !self.form.is_posted {
             return self.initial.clone();
         }
 
-        let value = self.form.context().field(&self.name).replace("\r\n", "\n");
+        // A field that has just appeared was not sent.
+        let value = given.unwrap_or_else(|| self.initial.clone());
         if self.is_required && value.trim().is_empty() {
-            self.form.object(format!("fill in “{}”", self.label));
+            self.form.object(format!("Fill in “{}”.", self.label));
         }
         value
     }

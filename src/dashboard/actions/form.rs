@@ -2,10 +2,16 @@
 //!
 //! Declaring a field draws it, adds it to the dialog's command, and returns its value for the request. So the three
 //! cannot differ. The value is the initial one while the dialog opens, and afterwards the posted one.
+//!
+//! The form is declared again after each change, and the page adds and removes its parts by their keys. So a field
+//! inside an `if` appears only while it applies.
 
+use super::consents::{self, FlagBox};
 use super::field::Field;
+use super::view::{self, Plan};
 use super::{Action, Planning};
 use crate::pages::Context;
+use crate::states;
 use crate::widgets::{self, quote};
 use crate::wording::{self, Control};
 use maud::{Html, html};
@@ -16,19 +22,36 @@ use tonic::Status;
 pub(super) struct Form {
     context: Arc<Context>,
     pub is_posted: bool,
-    verb: String,
+    /// Its requests also have the fields of the page's form, so that no reply has to carry a typed password.
+    pub extends_page: bool,
+    pub verb: String,
     pub title: String,
-    parts: Vec<Html>,
+    parts: Vec<Part>,
+    pub own_summary: String,
+    pub warnings: Vec<String>,
+    details: Vec<Html>,
     /// A plan and its fingerprint, in place of those of `DryRuns/Show`.
     pub own_plan: Option<(Html, String)>,
+    pub flag_boxes: Vec<FlagBox>,
+    /// The names of the boxes to show although no message asks for them.
+    pub offered: Vec<String>,
+    /// The failure of an earlier attempt, which may ask for consent.
+    pub earlier_refusal: String,
+    pub undo_button: Html,
     /// Such as `app stop`.
     subcommand: String,
     arguments: Vec<String>,
     options: Vec<String>,
-    controls: Vec<Control>,
+    pub controls: Vec<Control>,
     /// The first fault of the fields.
     problem: Option<String>,
     name_to_type: Option<String>,
+}
+
+struct Part {
+    /// `None` for a part that is drawn only when the dialog opens.
+    key: Option<String>,
+    html: Html,
 }
 
 impl Form {
@@ -39,7 +62,15 @@ impl Form {
             verb: String::new(),
             title: String::new(),
             parts: Vec::new(),
+            extends_page: false,
+            own_summary: String::new(),
+            warnings: Vec::new(),
+            details: Vec::new(),
             own_plan: None,
+            flag_boxes: Vec::new(),
+            offered: Vec::new(),
+            earlier_refusal: String::new(),
+            undo_button: Html::default(),
             subcommand: String::new(),
             arguments: Vec::new(),
             options: Vec::new(),
@@ -75,7 +106,9 @@ impl Form {
     /// A value from the button that opened the dialog.
     pub fn parameter(&mut self, name: &str) -> String {
         let value = self.context.field(name).trim().to_owned();
-        self.show(html! { @if !value.is_empty() { input type="hidden" name=(name) value=(value); } });
+        if !value.is_empty() {
+            self.add_part(name, html! { input type="hidden" name=(name) value=(value); });
+        }
         value
     }
 
@@ -99,7 +132,13 @@ impl Form {
     }
 
     pub fn checkbox(&mut self, name: &str, label: &str, is_initially_on: bool) -> bool {
-        self.draw_box("check", name, label, is_initially_on)
+        let is_given = self.context.is_checked(name);
+        let starts_on = is_initially_on || (is_given && !self.is_posted);
+        self.add_part(
+            name,
+            html! { label class="check" { input type="checkbox" name=(name) checked[starts_on]; (label) } },
+        );
+        if self.is_posted { is_given } else { starts_on }
     }
 
     /// A box that is the command's `flag`. The field of `--with-data` is named `with_data`.
@@ -109,56 +148,90 @@ impl Form {
         self.flag(flag, is_on)
     }
 
-    /// A [`Self::switch`] that answers a refusal, and appears after one.
+    /// A [`Self::switch`] that is shown only if it `applies`, or is ticked.
+    pub fn switch_if(&mut self, applies: bool, flag: &str, label: &str) -> bool {
+        (applies || self.context.is_checked(&field_name(flag))) && self.switch(flag, label)
+    }
+
+    /// A [`Self::switch`] that appears while the plan or a refusal names its flag.
     pub fn consent(&mut self, flag: &str, label: &str) -> bool {
         self.consent_named(&field_name(flag), flag, label)
     }
 
     /// For a `flag` with several meanings, such as `--yes`. It is empty if the CLI needs none.
     pub fn consent_named(&mut self, name: &str, flag: &str, label: &str) -> bool {
-        let is_on = self.draw_box("check consent", name, label, false);
+        let is_on = self.context.is_checked(name);
+        self.flag_boxes.push(FlagBox { name: name.to_owned(), label: label.to_owned(), is_on });
         self.tie(flag, "tick", label);
         self.flag(flag, is_on)
     }
 
-    fn draw_box(&mut self, class: &str, name: &str, label: &str, is_initially_on: bool) -> bool {
-        self.show(html! {
-            label class=(class) { input type="checkbox" name=(name) checked[is_initially_on]; (label) }
-        });
-        if self.is_posted { self.context.is_checked(name) } else { is_initially_on }
+    /// Shows the [`Self::consent`] with this field name, although no message names its flag.
+    pub fn offer(&mut self, name: &str) {
+        self.offered.push(name.to_owned());
     }
 
     pub fn supersede(&mut self) -> bool {
+        if self.context.app(self.context.field("app")).and_then(states::rollout).is_some() {
+            self.offer("force");
+        }
         self.consent("--force", "Supersede the rollout in progress")
     }
 
-    /// The rollout of a changed variable, which the dialog does not wait for.
+    /// The rollout of a changed variable. The app's page reports its failure, so that may undo a secret too.
     pub fn roll(&mut self) -> Option<v1::RollRequest> {
         let label = "Deploy the change now";
         let deploy = self.checkbox("deploy", label, true);
         self.tie("--no-deploy", "clear", label);
-        self.flag(if deploy { "--detach" } else { "--no-deploy" }, true);
-        Some(v1::RollRequest { deploy, force: self.supersede(), ..Default::default() })
+        self.flag("--no-deploy", !deploy);
+        Some(v1::RollRequest { deploy, is_awaited: true, force: self.supersede(), ..Default::default() })
     }
 
     /// Refuses the action unless the user types `name`.
     pub fn confirm_by_typing(&mut self, name: &str) {
-        self.show(widgets::input(&format!("Type {name} to confirm"), "confirm", "", "", true));
         self.name_to_type = Some(name.to_owned());
     }
 
+    /// The plan's first sentence, in place of the server's.
+    pub fn summary(&mut self, sentence: impl Into<String>) {
+        self.own_summary = sentence.into();
+    }
+
+    /// A warning above the button.
+    pub fn warn(&mut self, text: impl Into<String>) {
+        self.warnings.push(text.into());
+    }
+
+    /// Adds to Details, once.
+    pub fn details(&mut self, part: Html) {
+        self.details.push(part);
+    }
+
+    /// Adds a button to the message of success, which opens `action` with `parameters`.
+    pub fn undo(&mut self, action: &str, parameters: &[(&str, &str)]) {
+        let url = widgets::url(&format!("do/{action}"), parameters);
+        self.undo_button = html! { button type="button" class="remedy" data-dialog=(url) { "Undo" } };
+    }
+
+    /// The button holds to this plan, which goes under Details, instead of to a dry run.
     pub fn set_plan(&mut self, plan: Html) {
         let fingerprint = crate::layout::hash(&plan);
         self.own_plan = Some((plan, fingerprint));
     }
 
+    /// Adds to the fields, once.
     pub fn show(&mut self, part: Html) {
-        self.parts.push(part);
+        self.parts.push(Part { key: None, html: part });
+    }
+
+    /// Adds a part that stays as it is while the form has one with this key.
+    pub fn add_part(&mut self, key: &str, html: Html) {
+        self.parts.push(Part { key: Some(key.to_owned()), html });
     }
 
     /// A fact that holds whatever the cluster's state is.
     pub fn note(&mut self, text: &str) {
-        self.show(html! { p { (widgets::prose(text)) } });
+        self.add_part(text, html! { p class="dim" { (widgets::prose(text)) } });
     }
 
     /// The area for the output of a deploy.
@@ -220,18 +293,35 @@ impl Form {
         html! { @if !self.subcommand.is_empty() { (widgets::command(&words.join(" "))) } }
     }
 
+    /// The parts with a key, which follow the posted values.
+    pub fn render_fields(&self) -> Html {
+        html! { @for part in self.parts.iter().filter(|part| part.key.is_some()) { (part.render()) } }
+    }
+
     pub fn render(&self, action: &Action) -> Html {
         let url = widgets::url(&format!("do/{}", action.name), &[]);
-        let has_plan = action.planning != Planning::Absent;
         let class = if action.is_destructive { "danger" } else { "primary" };
-        html! { form class="fields" method="post" action=(url) data-urgent[action.planning == Planning::Urgent] {
-            h2 id="dialog-title" { (self.title) }
-            @for part in &self.parts { (part) }
-            @if has_plan {
-                div class="fields" data-plan aria-live="polite" { p class="dim" { "Asking the server what this changes…" } }
-            }
+        let details = html! {
+            div class="fields" data-details {}
+            @for part in &self.details { (part) }
             div data-cli { (self.command()) }
-            p class="error" role="alert" {}
+        };
+        html! { form class="fields" method="post" action=(url) data-optional-plan[!action.needs_plan()] data-extends[self.extends_page] {
+            h2 id="dialog-title" { (self.title) }
+            div class="fields body" data-fields { @for part in &self.parts { (part.render()) } }
+            div class="fields" data-plan aria-live="polite" {
+                @if action.planning == Planning::Absent {
+                    (Plan::of_form(self).render(self).0)
+                } @else {
+                    p class="dim" { "Asking the server what this changes…" }
+                }
+            }
+            div class="error" role="alert" {}
+            div class="fields" data-consents { (consents::render(self, &[], "")) }
+            @if let Some(name) = &self.name_to_type {
+                (widgets::input(&format!("Type {name} to confirm"), "confirm", "", "", true))
+            }
+            (view::details(&details))
             div class="actions" {
                 button type="button" data-close data-focus[action.is_destructive] { "Cancel" }
                 button type="submit" class=(class) data-busy="Working…" { (self.verb) }
@@ -240,6 +330,12 @@ impl Form {
     }
 }
 
-fn field_name(flag: &str) -> String {
+impl Part {
+    fn render(&self) -> Html {
+        html! { @if let Some(key) = &self.key { div data-key=(key) { (self.html) } } @else { (self.html) } }
+    }
+}
+
+pub(super) fn field_name(flag: &str) -> String {
     flag.trim_start_matches('-').replace('-', "_")
 }

@@ -2,22 +2,28 @@
 //!
 //! ```text
 //!   GET  do/ACTION      ─┐                   ┌─ its fields, as a dialog
-//!   POST do/try/ACTION  ─┼─► the function ───┼─ its command, and the `plan` of its request
+//!   POST do/try/ACTION  ─┼─► the function ───┼─ its fields and command again, and the `plan` of its request
 //!   POST do/ACTION      ─┘                   └─ its request, which is sent if the plan still holds
 //! ```
 //!
-//! Replies are JSON: `html` is a dialog to show, `message` and `location` report success, and
-//! `error` a failure. A success with warnings also has `html`, which the page shows instead.
+//! `view` lays out every plan and result, `remedies` turns their commands and flags into controls, and `consents` has
+//! the boxes that they ask for.
+//!
+//! Replies are JSON: `html` is a dialog to show, `message` and `location` report success, and `error` a failure. `text`
+//! has the message or the error as HTML. A success with warnings also has `html`, which the page shows instead.
 
 mod apps;
 mod cluster;
-pub(super) mod consents;
+mod commands;
+mod consents;
 mod deploys;
 mod field;
 mod form;
 mod outcome;
 mod plan;
+pub(super) mod remedies;
 mod storage;
+mod view;
 
 pub(super) use outcome::Outcome;
 
@@ -125,6 +131,11 @@ impl Action {
         Self { planning: Planning::Absent, ..self }
     }
 
+    /// Whether its button is refused if no plan could be made.
+    fn needs_plan(&self) -> bool {
+        matches!(self.planning, Planning::Required | Planning::OnRequest)
+    }
+
     async fn declare(&self, form: &mut Form) -> Declared {
         // An app would seem not to exist, and so be replaced without a question.
         if !form.context().snapshot.has_data() && self.planning != Planning::Urgent {
@@ -163,7 +174,10 @@ fn find(name: &str) -> Result<&'static Action, Status> {
 }
 
 pub(super) async fn open_dialog(name: &str, context: &Context) -> Response<Body> {
-    respond(context, dialog(name, context).await)
+    match dialog(name, context).await {
+        Ok(outcome) => respond(context, outcome),
+        Err(error) => refuse(&Form::opening(context), &error),
+    }
 }
 
 async fn dialog(name: &str, context: &Context) -> Result<Outcome, Status> {
@@ -184,7 +198,7 @@ pub(super) async fn perform(path: String, context: Context) -> Response<Body> {
             Some(name) => plan::preview(name, &mut form).await,
             None => submit(&path, &mut form).await,
         };
-        result.unwrap_or_else(|error| refuse(error.code(), &form.reword(error.message())))
+        result.unwrap_or_else(|error| refuse(&form, &error))
     });
     task.await
         .unwrap_or_else(|_| http::error(StatusCode::INTERNAL_SERVER_ERROR, "the action failed unexpectedly"))
@@ -205,10 +219,20 @@ async fn submit(name: &str, form: &mut Form) -> Result<Response<Body>, Status> {
             let reply =
                 context.client.with_plan(&fingerprint).write_encoded(call.method, call.request).await?;
             let remarks = remarks::find(call.method, &reply);
-            (call.finish)(reply)?.with_remarks(&remarks, context.field("shown"))
+            (call.finish)(reply)?.with_remarks(&context, &remarks, context.field("shown"))
         }
     };
-    Ok(respond(&context, Ok(outcome)))
+    Ok(http::json(&outcome::reply(form, outcome)))
+}
+
+/// The form of a request whose work has outlived it, for the boxes that a late refusal names.
+async fn declare_again(context: &Context) -> Form {
+    let mut form = Form::posted(context);
+    if let Ok(action) = find(context.path.trim_start_matches("do/")) {
+        // The work is dropped before it starts.
+        let _ = action.declare(&mut form).await;
+    }
+    form
 }
 
 /// One call of the API. The warnings and notes of its reply are added to the outcome.

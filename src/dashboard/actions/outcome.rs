@@ -1,5 +1,7 @@
 //! The result of an action, and its reply to the page.
 
+use super::form::Form;
+use super::{consents, view};
 use crate::pages::Context;
 use crate::wording::for_browser;
 use crate::{http, widgets};
@@ -10,6 +12,8 @@ use nodectl_proto::v1::{self, rolled_app::What};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
+
+const UNCHANGED: &str = "Nothing changed.";
 
 #[derive(Clone)]
 pub(crate) enum Outcome {
@@ -36,20 +40,21 @@ impl Outcome {
 
     /// `message`, and the state of each app's rollout.
     pub(super) fn changed(is_changed: bool, message: String, apps: &[v1::RolledApp]) -> Self {
-        let mut lines = vec![if is_changed { message } else { "Nothing changed.".to_owned() }];
+        let mut lines = vec![if is_changed { message } else { UNCHANGED.to_owned() }];
         lines.extend(apps.iter().map(describe_rollout));
         lines.retain(|line| !line.is_empty());
         Self::Done(lines.join("\n"))
     }
 
-    /// Adds the warnings and notes of a reply, except those in `shown`, the text of the dialog's plan.
-    pub(super) fn with_remarks(self, remarks: &[String], shown: &str) -> Self {
+    /// Adds the warnings and notes of a reply. `shown` has those of the dialog's plan, which need no second dialog.
+    pub(super) fn with_remarks(self, context: &Context, remarks: &[String], shown: &str) -> Self {
         match self {
             Self::Done(message) => Self::Done(append(message, remarks, shown)),
             Self::Moved(message, page) => Self::Moved(append(message, remarks, shown), page),
             Self::Report { title, body, next } => {
                 let remarks = append(String::new(), remarks, shown);
-                Self::Report { title, body: html! { (body) (widgets::message(remarks.trim())) }, next }
+                let body = html! { (body) div class="fields" { (view::message(context, &remarks)) } };
+                Self::Report { title, body, next }
             }
             Self::Dialog(_) => self,
         }
@@ -69,24 +74,28 @@ fn describe_rollout(rolled: &v1::RolledApp) -> String {
 fn append(mut message: String, remarks: &[String], shown: &str) -> String {
     let plain = |text: &str| for_browser(text).replace('`', "");
     for remark in remarks {
-        let text = plain(&Finding::of_note("", remark).text);
-        let known = plain(&format!("{message}\n{shown}"));
-        if !text.lines().all(|line| known.contains(line.trim())) {
+        let finding = Finding::of_note("", remark);
+        let is_in = |known: &str| plain(&finding.text).lines().all(|line| plain(known).contains(line.trim()));
+        if is_in(&message) {
+            continue;
+        }
+
+        if !is_in(shown) || finding.text.starts_with("to undo") {
             message = format!("{message}\n{remark}");
+        } else if widgets::is_warning(remark) {
+            message = format!("{message}\nNote: {}", finding.text);
         }
     }
     message
 }
 
-pub(super) fn respond(context: &Context, result: Result<Outcome, Status>) -> Response<Body> {
-    match result {
-        Ok(outcome) => http::json(&reply(context, outcome)),
-        Err(error) => refuse(error.code(), &for_browser(error.message())),
-    }
+/// The response for an outcome that does not depend on a dialog's fields.
+pub(super) fn respond(context: &Context, outcome: Outcome) -> Response<Body> {
+    http::json(&reply(&Form::posted(context), outcome))
 }
 
-pub(super) fn refuse(code: Code, message: &str) -> Response<Body> {
-    let status = match code {
+pub(super) fn refuse(form: &Form, error: &Status) -> Response<Body> {
+    let status = match error.code() {
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::NotFound => StatusCode::NOT_FOUND,
@@ -94,10 +103,21 @@ pub(super) fn refuse(code: Code, message: &str) -> Response<Body> {
         Code::FailedPrecondition | Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    http::error(status, message)
+    http::response(status, "application/json", Body::new(refusal(form, error).to_string()))
 }
 
-pub(super) fn reply(context: &Context, outcome: Outcome) -> Value {
+/// The error as text and as HTML, with the boxes that it asks for.
+pub(super) fn refusal(form: &Form, error: &Status) -> Value {
+    let context = form.context();
+    json!({
+        "error": form.reword(error.message()),
+        "text": context.scope().apply(view::refusal(form, error.message())).into_string(),
+        "consents": consents::render(form, &[], error.message()).into_string(),
+    })
+}
+
+pub(super) fn reply(form: &Form, outcome: Outcome) -> Value {
+    let context = form.context();
     let scope = context.scope();
     let (message, location) = match outcome {
         Outcome::Dialog(html) => return json!({"html": scope.apply(html).into_string()}),
@@ -108,9 +128,15 @@ pub(super) fn reply(context: &Context, outcome: Outcome) -> Value {
         Outcome::Moved(message, location) => (message, Some(location)),
     };
 
-    let mut reply = json!({"message": for_browser(&message)});
+    let text = html! {
+        (view::message(&context, &message))
+        @if !message.starts_with(UNCHANGED) { (form.undo_button) }
+    };
+    let mut reply =
+        json!({"message": for_browser(&message), "text": scope.apply(text.clone()).into_string()});
     if message.lines().any(widgets::is_warning) {
-        let dialog = report("Warnings", widgets::message(&message), location.as_deref());
+        let dialog =
+            report("Done, with a warning", html! { div class="fields" { (text) } }, location.as_deref());
         reply["html"] = json!(scope.apply(dialog).into_string());
     }
     if let Some(location) = location {
@@ -135,11 +161,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_remark_is_added_unless_the_dialog_has_shown_it() {
-        let remarks = ["warning: `/uploads` is lost".to_owned(), "warning: a job is cancelled".to_owned()];
+    fn a_warning_that_the_plan_has_shown_becomes_a_note_and_an_undo_is_repeated() {
+        let remarks = ["warning: `/uploads` is lost", "warning: a job ends", "port 80", "to undo: start it"]
+            .map(str::to_owned);
         assert_eq!(
-            append("Stopping shop.".to_owned(), &remarks, "warning: /uploads is lost"),
-            "Stopping shop.\nwarning: a job is cancelled"
+            append("Stopping shop.".to_owned(), &remarks, "/uploads is lost\nport 80\nto undo: start it"),
+            "Stopping shop.\nNote: `/uploads` is lost\nwarning: a job ends\nto undo: start it"
         );
     }
 }

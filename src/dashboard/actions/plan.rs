@@ -1,12 +1,13 @@
-//! Shows the server's dry run of the request that a dialog's button sends, and holds the button to it.
+//! Makes the plan of the request that a dialog's button sends, and holds the button to it.
 //!
 //! `assets/plan.js` posts the form to `do/try/ACTION` after each change of a field. The button's request carries the
 //! fingerprint of the plan that was shown.
 
 use super::form::Form;
-use super::{Action, Call, Outcome, Planning, Work, find};
+use super::view::{self, Plan};
+use super::{Action, Call, Planning, Work, consents, find};
+use crate::http;
 use crate::pages::Context;
-use crate::{http, remarks, widgets};
 use ::http::Response;
 use bytes::Bytes;
 use maud::{Html, html};
@@ -20,82 +21,73 @@ const NO_PLAN: &str = "none";
 pub(super) const PLAN_CHANGED: &str =
     "The plan has changed, so nothing was done. Check it, and confirm again.";
 
-/// The reply for `plan.js`: the command and the plan for the fields as they are.
+/// The reply for `plan.js`: the dialog's changing parts, for the fields as they are.
 pub(super) async fn preview(name: &str, form: &mut Form) -> Result<Response<Body>, Status> {
     let context = form.context();
     let action = find(name)?;
-    let planned = make(action, form).await;
+    let work = action.declare(form).await;
+    let has_all_fields = work.is_ok();
+    let is_deferred = action.planning == Planning::OnRequest && context.is_checked("automatic");
 
-    let is_refused = planned.is_err() && form.check_fields().is_ok();
-    let (plan, fingerprint) = planned.unwrap_or_else(|error| {
-        let reason = widgets::prose(&form.reword(error.message()));
-        let plan = html! { p class=(if is_refused { "error" } else { "dim" }) { "No plan: " (reason) } };
-        (plan, if action.planning == Planning::Urgent { "" } else { NO_PLAN }.to_owned())
-    });
+    let planned = match form.check_fields().and(work) {
+        Ok(_) if is_deferred => Ok(Plan::of_form(form).with_fingerprint(NO_PLAN)),
+        Ok(work) => make(action, form, work).await,
+        Err(error) => Err(error),
+    };
+    let (plan, refusal) = match planned {
+        Ok(plan) => (plan, String::new()),
+        Err(error) => {
+            let fingerprint = if action.needs_plan() { NO_PLAN } else { "" };
+            (Plan::default().with_fingerprint(fingerprint), error.message().to_owned())
+        }
+    };
+
+    let (verdict, details) = plan.render(form);
+    // A form that is not filled in yet is no error.
+    let class = if form.check_fields().is_ok() { "refusal" } else { "refusal dim" };
+    let verdict =
+        html! { (verdict) @if !refusal.is_empty() { div class=(class) { (view::refusal(form, &refusal)) } } };
+    let scoped = |html: Html| context.scope().apply(html).into_string();
     Ok(http::json(&json!({
-        "command": context.scope().apply(form.command()).into_string(),
-        "plan": context.scope().apply(plan).into_string(),
-        "fingerprint": fingerprint,
-        "isRefused": is_refused,
+        "fields": scoped(form.render_fields()),
+        "hasAllFields": has_all_fields,
+        "plan": scoped(verdict),
+        "consents": scoped(consents::render(form, &plan.findings, &refusal)),
+        "details": scoped(details),
+        "command": scoped(form.command()),
+        "button": if is_deferred { "Show plan" } else { form.verb.as_str() },
+        "shown": plan.sentences().join("\n"),
+        "needsReading": plan.has_warning() || action.planning == Planning::OnRequest,
+        "fingerprint": plan.fingerprint,
     })))
 }
 
-/// The plan and its fingerprint, which is empty if the action has no plan.
-async fn make(action: &Action, form: &mut Form) -> Result<(Html, String), Status> {
-    let context = form.context();
-    let work = action.declare(form).await;
-    form.check_fields()?;
-
-    let work = work?;
-    if action.planning == Planning::OnRequest && context.is_checked("automatic") {
-        let hint = html! { p class="dim" { "The button first shows the plan." } };
-        return Ok((hint, NO_PLAN.to_owned()));
-    }
-    match (form.own_plan.take(), work) {
-        (Some(plan), _) => Ok(plan),
-        (None, Work::Call(Call { method, request, .. }) | Work::Stream { method, request, .. })
-            if action.planning != Planning::Absent =>
-        {
-            of_request(&context, method, request).await
+async fn make(action: &Action, form: &Form, work: Work) -> Result<Plan, Status> {
+    let (method, request) = match work {
+        _ if action.planning == Planning::Absent || form.own_plan.is_some() => {
+            return Ok(Plan::of_form(form));
         }
-        _ => Ok((html! {}, String::new())),
-    }
+        Work::Call(Call { method, request, .. }) | Work::Stream { method, request, .. } => (method, request),
+        Work::Steps(_) | Work::View(_) => return Ok(Plan::of_form(form)),
+    };
+
+    Ok(match dry_run(&form.context(), method, request).await? {
+        Some(dry_run) => Plan::of_dry_run(form, method, dry_run),
+        None => Plan::of_form(form),
+    })
 }
 
-/// The server's plan for a request, and its fingerprint.
-pub(super) async fn of_request(
+/// The server's plan for a request. `None` if that server has no dry run of the method.
+pub(super) async fn dry_run(
     context: &Context,
     method: &str,
     request: Bytes,
-) -> Result<(Html, String), Status> {
-    let request = v1::DryRunRequest { method: method.to_owned(), request, assumes_consent: false };
+) -> Result<Option<v1::DryRun>, Status> {
+    let request = v1::DryRunRequest { method: method.to_owned(), request, assumes_consent: true };
     match context.client.write(rpc::dry_runs::SHOW, request).await {
-        Ok(dry_run) => Ok((render(&dry_run, method), dry_run.fingerprint)),
-        Err(error) if error.code() == Code::Unimplemented => Ok((
-            html! { p class="dim" { "No plan: this server has no dry run of the action." } },
-            String::new(),
-        )),
-        Err(error) => Err(error),
+        Err(error) if error.code() == Code::Unimplemented => Ok(None),
+        result => result.map(Some),
     }
-}
-
-/// The plan of a page's form. Its button sends that form again, so that no reply contains a typed password.
-pub(super) async fn confirmation(
-    context: &Context,
-    name: &str,
-    facts: Html,
-    method: &str,
-    request: Bytes,
-) -> Result<Outcome, Status> {
-    let (plan, fingerprint) = of_request(context, method, request).await?;
-    Ok(Outcome::Dialog(html! { div class="fields" {
-        h2 id="dialog-title" { "Plan for " (name) }
-        (facts) (plan)
-        div class="actions" {
-            button type="button" data-close data-focus { "Cancel" }
-            button type="button" class="primary" data-confirm=(fingerprint) { "Deploy" }
-        }
-    } }))
 }
 
 /// Refuses if the action's own plan is not the one that was shown. Returns the fingerprint for the server to check.
@@ -105,25 +97,5 @@ pub(super) fn check_own(form: &Form) -> Result<String, Status> {
         None => Ok(shown),
         Some((_, present)) if shown.is_empty() || shown == *present => Ok(String::new()),
         Some(_) => Err(Status::failed_precondition(PLAN_CHANGED)),
-    }
-}
-
-fn render(dry_run: &v1::DryRun, method: &str) -> Html {
-    let (mut remarks, effects): (Vec<String>, Vec<String>) =
-        dry_run.effects.iter().cloned().partition(|line| widgets::is_warning(line));
-    for remark in remarks::find(method, &dry_run.reply) {
-        if !remarks.contains(&remark) && !effects.contains(&remark) {
-            remarks.push(remark);
-        }
-    }
-
-    html! {
-        @if dry_run.effects.is_empty() && dry_run.apps.is_empty() { p { "Nothing changes." } }
-        (widgets::list(&effects))
-        @for app in &dry_run.apps {
-            @if dry_run.apps.len() > 1 { h3 { (app.app) } }
-            (widgets::differences(&app.differences))
-        }
-        (widgets::message(&remarks.join("\n")))
     }
 }

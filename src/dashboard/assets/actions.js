@@ -1,7 +1,8 @@
-// Opens dialogs and submits forms. The server replies with `html`, `message`, `location` or `error`.
+// Opens dialogs and submits forms. The server replies with `html`, `message`, `location` or `error`,
+// and has a message or an error as HTML in `text`.
 
 import { parse } from "./patch.js";
-import { Plan, fieldsOf, offerConsents, withLocalTimes } from "./plan.js";
+import { Plan, fieldsOf } from "./plan.js";
 
 const dialog = document.getElementById("dialog");
 
@@ -58,18 +59,16 @@ async function open(html) {
   first.map((selector) => dialog.querySelector(selector)).find(Boolean).focus({ preventScroll: true });
 }
 
-// Sends a form, with the fingerprint of its plan.
-async function send(form, body) {
+// Sends a form, with the fingerprint of its plan. Returns null if the user has to read that plan first.
+async function send(form, fields) {
   const plan = plans.get(form);
-  if (plan && !(await plan.confirm(body))) return { error: "Check the plan above, and confirm again." };
+  const body = plan ? await plan.confirm() : fields;
+  if (!body) return null;
 
   // A browser repeats a POST by itself when a reused connection breaks.
   const headers = { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
   const reply = await request(form.action, { method: "POST", headers, body }, form.querySelector(".output"));
-  if (reply.error) {
-    offerConsents(form, reply.error);
-    plan?.refresh();
-  }
+  if (reply.error) plan?.refuse(reply.consents ?? "");
   return reply;
 }
 
@@ -83,39 +82,43 @@ export async function submit(form, body = fieldsOf(form)) {
   if (error) error.textContent = "";
   const reply = await send(form, body);
   form.ariaBusy = null;
-  if (button) button.textContent = label;
+  if (button) button.textContent = button.dataset.label ?? label;
 
+  if (!reply) return;
   if (reply.error) {
-    if (!error?.isConnected) return toast(reply.error);
-    showProse(error, reply.error);
-    // In a tall dialog, it would be below the edge.
-    error.scrollIntoView({ block: "center" });
+    if (!error?.isConnected) return toast(reply.error, reply.text);
+    showText(error, reply.error, reply.text);
+    // In a tall form, it would be below the edge.
+    error.scrollIntoView({ block: "nearest" });
   } else if (reply.html) {
     open(reply.html);
   } else if (reply.location) {
-    if (reply.message) sessionStorage.setItem("toast", reply.message);
+    if (reply.message) sessionStorage.setItem("result", JSON.stringify([reply.message, reply.text]));
     // The login form stands in for the page that was asked for.
     if (form.id === "login" && !location.pathname.startsWith("/ui/login")) location.reload();
     else location.assign(reply.location);
   } else {
     if (dialog.contains(form)) dialog.close();
-    toast(reply.message);
+    toast(reply.message, reply.text);
   }
 }
 
-// Sets the text's `commands` as code.
-function showProse(element, text) {
-  const asCode = (textContent) => Object.assign(document.createElement("code"), { textContent });
-  element.replaceChildren(...withLocalTimes(text).split("`").map((piece, index) => (index % 2 ? asCode(piece) : piece)));
+function showText(element, text, html) {
+  element.replaceChildren(html === undefined ? text : parse(html));
 }
 
 let hiding;
-export function toast(text) {
+export function toast(text, html) {
   const box = document.getElementById("toast");
   if (!box) return;
-  showProse(box, text);
+  showText(box, text, html);
+
+  const hide = () => {
+    if (box.matches(":hover, :focus-within")) hiding = setTimeout(hide, 1000);
+    else box.replaceChildren();
+  };
   clearTimeout(hiding);
-  hiding = setTimeout(() => box.replaceChildren(), 4000 + 60 * text.length);
+  hiding = setTimeout(hide, (box.querySelector("button, a") ? 10_000 : 4000) + 60 * text.length);
 }
 
 document.addEventListener("submit", (event) => {
@@ -130,24 +133,22 @@ document.addEventListener("submit", (event) => {
 
 document.addEventListener("click", async ({ target }) => {
   if (target.matches("[data-close]")) dialog.close();
-  if (target.matches("[data-confirm]")) {
-    dialog.close();
-    const form = document.querySelector("main form");
-    submit(form, new URLSearchParams([...new FormData(form), ["confirmed", "on"], ["plan", target.dataset.confirm]]));
-  }
   if (target.matches("[data-download]")) {
     const href = URL.createObjectURL(new Blob([dialog.querySelector("pre").textContent], { type: "application/toml" }));
     Object.assign(document.createElement("a"), { href, download: target.dataset.download }).click();
   }
   if (!target.matches("[data-dialog]")) return;
-  const reply = await request(target.dataset.dialog);
+  const url = target.dataset.dialog;
+  target.closest("#toast")?.replaceChildren();
+  const reply = await request(url);
   if (reply.html) open(reply.html);
-  else toast(reply.error);
+  else if (dialog.open && dialog.querySelector(".error")) showText(dialog.querySelector(".error"), reply.error, reply.text);
+  else toast(reply.error, reply.text);
 });
 
 // A secret that was typed must not stay in the document.
 dialog?.addEventListener("close", () => dialog.open || dialog.replaceChildren());
 
-const carried = sessionStorage.getItem("toast");
-sessionStorage.removeItem("toast");
-if (carried) toast(carried);
+const carried = sessionStorage.getItem("result");
+sessionStorage.removeItem("result");
+if (carried) toast(...JSON.parse(carried));

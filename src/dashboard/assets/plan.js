@@ -1,13 +1,22 @@
 // @ts-check
-// Keeps a dialog's command and plan in step with its fields. `actions/plan.rs` is the other end.
+// Keeps a dialog's fields, plan, boxes and command in step with its values. `actions/plan.rs` is the other end.
+
+import { parse } from "./patch.js";
 
 const TYPING_PAUSE_MS = 300;
+// An action that needs no plan waits no longer for one.
+const OPTIONAL_PLAN_WAIT_MS = 2000;
 // No plan has this fingerprint.
 const NO_PLAN = "none";
 
-/** @param {HTMLFormElement} form */
+/**
+ * The values of a form, after those of the page's form that it extends.
+ * @param {HTMLFormElement} form
+ * @returns {URLSearchParams}
+ */
 export function fieldsOf(form) {
-  const fields = new URLSearchParams();
+  const page = form.hasAttribute("data-extends") ? document.querySelector("main form") : null;
+  const fields = page instanceof HTMLFormElement ? fieldsOf(page) : new URLSearchParams();
   new FormData(form).forEach((value, name) => fields.append(name, String(value)));
   const hasTime = [...form.querySelectorAll("input")].some((input) => input.type === "datetime-local" && input.value);
   if (hasTime) fields.set("zone", Intl.DateTimeFormat().resolvedOptions().timeZone);
@@ -15,32 +24,46 @@ export function fieldsOf(form) {
 }
 
 /**
- * Writes the server's times in the browser's time zone, except in commands, values and attributes.
- * @param {string} text
+ * Gives `container` the children of `html` that it lacks, by their keys. Those that it has keep their values.
+ * Returns whether it has got any.
+ * @param {Element | null} container
+ * @param {string} html
+ * @param {(child: HTMLElement) => boolean} mayRemove Asked about each child that `html` lacks.
  */
-export function withLocalTimes(text) {
-  return text.replace(/<code>[^<]*|(?<!"|--\w+ )\d{4}-\d\d-\d\dT[\d:]{8}(\.\d+)?Z/g, (time, fraction) => {
-    if (time.startsWith("<code>")) return time;
-    const local = new Date(time).toLocaleString();
-    return fraction ? local.replace(/\d[:.]\d\d[:.]\d\d(?![.\d])/, `$&${fraction}`) : local;
-  });
-}
+function mergeByKey(container, html, mayRemove) {
+  if (!container) return false;
+  /** @param {ParentNode} parent */
+  const byKey = (parent) => {
+    const children = [...parent.children].filter((child) => child instanceof HTMLElement);
+    return new Map(children.filter((child) => child.dataset.key).map((child) => [child.dataset.key, child]));
+  };
+  const wanted = byKey(parse(html));
+  const present = byKey(container);
+  for (const [key, child] of present) {
+    if (!wanted.has(key) && mayRemove(child)) child.remove();
+  }
 
-/**
- * Shows the boxes that a refusal names, or all if it names none.
- * @param {HTMLFormElement} form
- * @param {string} refusal
- */
-export function offerConsents(form, refusal) {
-  const all = [...form.querySelectorAll("label.consent")];
-  const named = all.filter((label) => refusal.includes(label.textContent ?? ""));
-  for (const label of named.length ? named : all) label.classList.add("offered");
+  /** @type {HTMLElement | undefined} */
+  let previous;
+  for (const [key, child] of wanted) {
+    if (!present.has(key)) container.insertBefore(child, previous ? previous.nextSibling : container.firstChild);
+    previous = present.get(key) ?? child;
+  }
+  return [...wanted.keys()].some((key) => !present.has(key));
 }
 
 export class Plan {
   /** The fingerprint of the plan on the screen. Empty if the action may go ahead without one. */
   #fingerprint = "";
   #firstFingerprint = "";
+  /** The plan's warnings and notes, which the result need not repeat. */
+  #shown = "";
+  #needsReading = false;
+  /**
+   * The boxes that the button's refusal has asked for. A plan may not know of them.
+   * @type {Set<Element>}
+   */
+  #askedFor = new Set();
   #requests = 0;
   #timer = 0;
   /** The last request. The next one waits for it, because a plan may be slow and costly. */
@@ -49,14 +72,14 @@ export class Plan {
   /** @param {HTMLFormElement} form */
   constructor(form) {
     this.form = form;
-    this.region = form.querySelector("[data-plan]");
-    this.error = form.querySelector(".error[role=alert]");
-    this.isUrgent = form.hasAttribute("data-urgent");
+    this.consents = form.querySelector("[data-consents]");
+    this.isOptional = form.hasAttribute("data-optional-plan");
     form.toggleAttribute("data-outdated", true);
     form.addEventListener("input", ({ target }) => {
-      if (target instanceof HTMLInputElement && target.name === "confirm") return;
+      if (!(target instanceof Element) || target.matches("[name=confirm]")) return;
+      if (!this.consents?.contains(target)) this.#askedFor.clear();
       form.toggleAttribute("data-outdated", true);
-      this.error?.replaceChildren();
+      form.querySelector(".error[role=alert]")?.replaceChildren();
       this.#requests += 1;
       clearTimeout(this.#timer);
       this.#timer = window.setTimeout(() => this.refresh(), TYPING_PAUSE_MS);
@@ -68,20 +91,33 @@ export class Plan {
     return !this.form.hasAttribute("data-outdated");
   }
 
-  /**
-   * Adds the plan to the button's request. False if the user has to read a new one first.
-   * @param {URLSearchParams} body
-   */
-  async confirm(body) {
-    if (!this.region || (this.isUrgent && !this.#isCurrent)) return true;
+  /** Waits for the plan of the present fields. Returns the button's request, or null if the user has to read that first. */
+  async confirm() {
     if (!this.#isCurrent || this.#fingerprint === NO_PLAN) {
-      await this.refresh({ isAutomatic: false });
+      const loaded = this.refresh({ isAutomatic: false });
+      const number = this.#requests;
+      const late = new Promise((resolve) => this.isOptional && setTimeout(resolve, OPTIONAL_PLAN_WAIT_MS));
+      await Promise.race([loaded, late]);
+
+      if (number !== this.#requests) return null;
+      if (!this.#isCurrent) return fieldsOf(this.form);
       // Without a plan, the request only gets the reason for its refusal.
-      if (!this.#isCurrent || !["", NO_PLAN].includes(this.#fingerprint)) return false;
+      if (this.#needsReading && this.#fingerprint !== NO_PLAN) return null;
     }
+    const body = fieldsOf(this.form);
     body.set("plan", this.#fingerprint);
-    body.set("shown", this.region.textContent ?? "");
-    return true;
+    body.set("shown", this.#shown);
+    return body;
+  }
+
+  /**
+   * Shows the boxes that the button's refusal asks for, and the present plan.
+   * @param {string} consents
+   */
+  refuse(consents) {
+    mergeByKey(this.consents, consents, () => false);
+    this.#askedFor = new Set(this.consents?.children);
+    this.refresh();
   }
 
   refresh({ isAutomatic = true } = {}) {
@@ -94,6 +130,7 @@ export class Plan {
   /**
    * @param {number} number
    * @param {boolean} isAutomatic
+   * @returns {Promise<void>}
    */
   async #load(number, isAutomatic) {
     const url = String(this.form.getAttribute("action")).replace(/\/do\/(?=[\w-]+$)/, "/do/try/");
@@ -103,20 +140,42 @@ export class Plan {
     const reply = await response.then((it) => it.json()).catch(() => ({ error: "the server did not answer" }));
     if (number !== this.#requests) return;
 
-    const command = this.form.querySelector("[data-cli]");
-    if (command && reply.command !== undefined) command.innerHTML = reply.command;
-    if (this.region && reply.plan === undefined) this.region.textContent = `No plan: ${reply.error}`;
-    else if (this.region) this.region.innerHTML = withLocalTimes(reply.plan);
-    const text = this.region?.textContent ?? "";
-    if (reply.isRefused) offerConsents(this.form, text);
-    // The button's error already says it.
-    if (this.error?.textContent && text === `No plan: ${this.error.textContent}`) this.region?.replaceChildren();
+    if (reply.plan === undefined) {
+      this.form.querySelector("[data-plan]")?.replaceChildren(`No plan: ${reply.error}`);
+    } else if (mergeByKey(this.form.querySelector("[data-fields]"), reply.fields, () => reply.hasAllFields) && this.#hasNewValues(body)) {
+      return this.#load(number, isAutomatic);
+    } else {
+      this.#show(reply);
+    }
+    this.#fingerprint = reply.fingerprint ?? (this.isOptional ? "" : NO_PLAN);
+    this.#shown = reply.shown ?? "";
+    this.#needsReading = reply.needsReading ?? false;
+    this.form.removeAttribute("data-outdated");
+  }
+
+  /**
+   * Whether a field has appeared since `sent` was sent.
+   * @param {URLSearchParams} sent
+   */
+  #hasNewValues(sent) {
+    return [...fieldsOf(this.form).keys()].some((name) => !sent.has(name));
+  }
+
+  /** @param {Record<string, string>} reply */
+  #show(reply) {
+    for (const [name, html] of Object.entries({ plan: reply.plan, details: reply.details, cli: reply.command })) {
+      this.form.querySelector(`[data-${name}]`)?.replaceChildren(parse(html));
+    }
+    mergeByKey(this.consents, reply.consents, (box) => !this.#askedFor.has(box));
+
+    const button = this.form.querySelector("[data-busy]");
+    if (button && reply.button) button.setAttribute("data-label", reply.button);
+    if (button && reply.button && !this.form.ariaBusy) button.textContent = reply.button;
+
     // This part is drawn once, and would contradict a later plan.
     if (reply.fingerprint && reply.fingerprint !== NO_PLAN) {
       this.#firstFingerprint ||= reply.fingerprint;
       if (reply.fingerprint !== this.#firstFingerprint) this.form.querySelector("[data-first-plan]")?.remove();
     }
-    this.#fingerprint = reply.fingerprint ?? (this.isUrgent ? "" : NO_PLAN);
-    this.form.removeAttribute("data-outdated");
   }
 }

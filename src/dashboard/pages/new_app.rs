@@ -2,7 +2,6 @@
 
 use super::source::{builds, git_push};
 use super::{Context, Page, projects, tasks};
-use crate::actions::consents;
 use crate::http::Fields;
 use crate::widgets::{self, input};
 use maud::{Html, html};
@@ -119,20 +118,10 @@ fn repository(context: &Context, last: &Fields) -> Html {
             (input("Directory", "directory", last.get("directory"), "the root; or a Dockerfile or deployment file", false))
         }
         (widgets::secret_input("Access token", "token", "for a private repository; it is not stored"))
-        label class="check" {
-            input type="checkbox" name="allow_http";
-            "Send the token even if the URL is plain http"
-        }
         (app_fields(last, if is_local { "from nodectl.toml or the URL" } else { "the repository's name" }))
-        (consents::checkbox("check", if is_local { " (with a token)" } else { "" }))
     };
 
-    if is_local {
-        let note = "This machine clones it, and you confirm a plan. With a token, a server fetches it.";
-        form("repository", "Show plan", "Cloning…", note, fields)
-    } else {
-        form("repository", "Build and deploy", "Deploying…", "It goes on if you leave this page.", fields)
-    }
+    form("repository", "Show plan", "Fetching…", AFTER_PLAN, fields)
 }
 
 fn app_fields(last: &Fields, default_name: &str) -> Html {
@@ -158,8 +147,7 @@ pub(super) fn textarea(label: &str, name: &str, value: &str, placeholder: &str, 
 pub(super) fn form(source: &str, submit: &str, busy: &str, note: &str, fields: Html) -> Html {
     html! { form class="fields" method="post" action=(widgets::url("do/plan", &[("from", source)])) data-keep {
         (fields)
-        pre class="output" role="log" tabindex="0" aria-label="Output" {}
-        p class="error" role="alert" {}
+        div class="error" role="alert" {}
         p {
             button class="primary" data-busy=(busy) { (submit) }
             span class="dim" { " " (note) }

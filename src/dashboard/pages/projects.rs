@@ -2,7 +2,6 @@
 
 use super::Context;
 use super::new_app::{AFTER_PLAN, form, textarea};
-use crate::actions::consents;
 use crate::http::Fields;
 use crate::widgets::{self, input, prose, section};
 use maud::{Html, html};
@@ -15,8 +14,6 @@ pub(super) fn compose(last: &Fields) -> Html {
         (input("Project name", "project", last.get("project"), "shop", true))
         (textarea("compose.yaml", "compose", last.get("compose"), EXAMPLE, true))
         (textarea("Its variables, as in a .env file", "variables", "", "KEY=value, one a line", false))
-        label class="check" { input type="checkbox" name="remove_orphans"; "Remove the services that the file no longer has" }
-        (consents::checkbox("check consent", ""))
         p class="dim" { "A file that builds images or mounts other files needs its repository: use that tab." }
     };
     form("compose", "Show plan", "Working…", AFTER_PLAN, fields)

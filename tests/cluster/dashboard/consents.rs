@@ -17,16 +17,17 @@ fn plan_of_a_former_name_has_a_box_without_which_the_deploy_is_refused() {
         let curl = dashboard(&node);
         let manifest = "app = 'shop'%0Aimage = 'base:1'%0Apublic = false%0Aprocess.web.port = 8080";
         let plan = curl.post("/ui/do/plan?from=manifest", &format!("manifest={manifest}"));
-        let dialog = plan.expect(200, "accept.0").json();
-        let hidden = |name: &str| {
-            let html = dialog["html"].as_str().unwrap();
-            let rest = html.split_once(&format!("name=\"{name}\" value=\"")).unwrap().1;
-            format!("{name}={}", rest.split_once('"').unwrap().0)
-        };
-        let form = format!("{}&{}", hidden("request"), hidden("consents"));
+        let dialog = plan.expect(200, "Plan for shop").json();
+        let request = dialog["html"].as_str().unwrap().split_once("name=\"request\" value=\"").unwrap().1;
+        let form = format!("request={}", request.split_once('"').unwrap().0);
+
+        let preview = curl.post("/ui/do/try/deploy", &form).expect(200, "Creates the app shop").json();
+        let boxes = preview["consents"].as_str().unwrap();
+        assert!(boxes.contains("accept.former-name:shop") && boxes.matches("<input").count() == 1, "{boxes}");
 
         curl.post("/ui/do/deploy", &form).expect(409, "store");
-        curl.post("/ui/do/deploy", &format!("{form}&leave_volumes=on")).expect(409, "store");
-        curl.post("/ui/do/deploy", &format!("{form}&accept.0=on")).expect(200, "Deploying shop v1");
+        curl.post("/ui/do/deploy", &format!("{form}&accept.left-volume=on")).expect(409, "store");
+        curl.post("/ui/do/deploy", &format!("{form}&accept.former-name:shop=on"))
+            .expect(200, "Deploying shop v1");
     });
 }

@@ -125,17 +125,20 @@ impl Day<'_> {
 
     /// The build waits until the file `gate` exists.
     fn builds_without_its_page(&self, url: &str, gate: &Path) {
-        let (browser, credentials) = (&self.browser, [("token", TOKEN), ("allow_http", "on")]);
+        let browser = &self.browser;
+        let deploy = |fields: &[(&str, &str)]| {
+            self.submit("main form", &[fields, &[("token", TOKEN)]].concat());
+            self.submit("dialog form", &[("allow_http", "on")]);
+        };
         self.open("new?from=repository");
-        let fields = [("url", url), ("directory", "gated"), ("app", "shop"), ("ref", "absent")];
-        self.submit("main form", &[&fields[..], &credentials].concat());
-        browser.sees("no branch, tag or commit");
+        deploy(&[("url", url), ("directory", "broken"), ("app", "shop")]);
+        browser.until("return $('dialog .error').textContent !== ''");
 
         self.open("");
         browser.click(".banner a[href*='/builds/']");
         browser.click("a[href*='build=']");
-        browser.until("return $('[name=directory]').value === 'gated' && $('[name=token]').value === ''");
-        self.submit("main form", &[&[("ref", "main")][..], &credentials].concat());
+        browser.until("return $('[name=directory]').value === 'broken' && $('[name=token]').value === ''");
+        deploy(&[("directory", "gated")]);
         browser.sees("RUN until");
 
         self.open("apps");
@@ -197,8 +200,8 @@ impl Day<'_> {
     fn connects_a_repository(&self, url: &str) {
         self.open("apps/shop?tab=builds");
         let fields = [("url", url), ("directory", "api"), ("token", TOKEN), ("allow_http", "on")];
-        self.act("repo-connect", &fields, "Check the plan above");
-        self.browser.sees("Deploys commit");
+        self.act("repo-connect", &fields, "Deploys each commit");
+        self.browser.until("return $('dialog [data-details]').textContent.includes('Deploys commit')");
         self.submit("dialog form", &[]);
         self.browser.sees("Connected shop");
         self.browser.until("return $('#connection-shop .badge').textContent === 'deployed'");
@@ -267,7 +270,7 @@ impl Day<'_> {
         self.open("projects/wiki");
         self.browser.until(is_idle);
         self.browser.click("[data-dialog*='/do/project-restore']");
-        self.browser.sees("Stops wiki-web during the restore.");
+        self.browser.until("return $('dialog').textContent.includes('Stops wiki-web during the restore.')");
         self.browser.fill("dialog [name=to]", "copy");
         self.browser.sees("Project copy gets the data");
         assert!(self.browser.text_of("dialog .command code").contains(" --to copy "));
@@ -289,7 +292,7 @@ impl Day<'_> {
             "return ['base:1', '8080', 'files:/files'].every((it) => $('dialog').innerText.includes(it))",
         );
         assert!(!self.cli(&["app", "ls"]).contains(project));
-        self.browser.click("[data-confirm]");
+        self.submit("dialog form", &[]);
         self.browser.sees(&format!("Deployed {project}."));
     }
 }

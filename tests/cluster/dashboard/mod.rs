@@ -228,7 +228,7 @@ fn shows_text_and_no_secrets(session: &Curl) {
     post("secret-set", &[("name", "key"), ("value", SECRET)]).expect(200, "version 1");
     post("config-set", &[("app", "shop"), ("name", "NOTE"), ("value", HTML)]).expect(200, "Changed NOTE");
     post("remove", &[("app", "shop"), ("confirm", "")]).expect(400, "type shop");
-    post("plan", &[("from", "repository"), ("url", "file:///srv/shop")]).expect(400, "must be an https");
+    post("deploy-repository", &[("url", "file:///srv/shop")]).expect(400, "must be an https");
 
     let manifest = "app = 'shop'\nimage = 'shop:1'\nenv.KEY = { secret = 'key' }\nprocess.web.port = 8080";
     let plan =

@@ -14,9 +14,10 @@ const ADDRESS: &str = "127.0.0.1:3000";
 pub const TOKEN: &str = "t0ken-for-the-forge";
 
 /// `git` serves the repository to those with the token, and `moved` redirects to another port.
-/// The build of `gated` waits until the server has the file `open`. `deaf` never becomes ready.
+/// The build of `gated` waits until the server has the file `open`. That of `broken` fails, and `deaf` never becomes ready.
 const SETUP: &str = r#"
-git init -q -b main shop && cd shop && mkdir api gated deaf
+git init -q -b main shop && cd shop && mkdir api broken gated deaf
+printf 'FROM base:1\nRUN exit 3\n' > broken/Dockerfile
 printf 'FROM base:1\nCMD sleep 900\nSTOPSIGNAL SIGKILL\n' > deaf/Dockerfile
 printf 'FROM base:1\nCOPY page /www/index.html\nCMD httpd -f -p $PORT -h /www\nSTOPSIGNAL SIGKILL\n' > api/Dockerfile
 printf 'FROM base:1\nRUN until busybox wget -qO- http://%s/open; do busybox sleep 1; done\n' "$ADDRESS" > gated/Dockerfile
@@ -67,29 +68,38 @@ fn a_server_deploys_a_directory_of_a_private_repository() {
         let deploy = |program: &str, fields: &str| {
             let form =
                 format!("url=http://{ADDRESS}/cgi-bin/{program}/shop&directory=api&allow_http=on&{fields}");
-            let reply = curl.post("/ui/do/plan?from=repository", &form);
+            let reply = curl.post("/ui/do/deploy-repository?from=repository", &form);
             assert!(!reply.body.contains(TOKEN), "{reply:?}");
-            assert_ne!(reply.body.contains("{\"error\""), reply.body.contains("Deployed api"), "{reply:?}");
+            assert_ne!(reply.body.contains("\"error\":"), reply.body.contains("Deployed api"), "{reply:?}");
             reply
         };
         let page = || get("api.localhost", "/").unwrap().body_text();
 
         let exposing = format!("url=http://{ADDRESS}/cgi-bin/git/shop&token={TOKEN}");
-        curl.post("/ui/do/plan?from=repository", &exposing).expect(400, "unencrypted");
+        curl.post("/ui/do/deploy-repository?from=repository", &exposing).expect(400, "unencrypted");
         deploy("git", "").expect(200, "needs a token");
         deploy("git", &format!("token={TOKEN}&ref=absent")).expect(200, "no branch, tag or commit");
         deploy("git", "directory=../..").expect(400, "not a directory inside");
         deploy("moved", "").expect(200, "apps cannot reach");
+
+        // The page's button only opens the dialog, even for a new app.
+        let first = format!("{exposing}&directory=api&allow_http=on");
+        curl.post("/ui/do/plan?from=repository", &first).expect(200, "do/deploy-repository");
+        curl.post("/ui/do/try/deploy-repository", &first).expect(200, "Creates the app api from “two”.");
+        assert!(!node.ok(&["app", "ls"]).contains("api"));
 
         deploy("git", &format!("token={TOKEN}&ref=v1&env=A%3Db")).expect(200, "v1 serves");
         assert_eq!(page(), "one\n");
         assert_eq!(node.ok(&["config", "get", "A", "-a", "api"]), "b\n");
 
         let form = format!("{exposing}&directory=api&allow_http=on");
-        let plan = curl.post("/ui/do/plan?from=repository", &form).expect(200, "v2 of api replaces v1");
-        let plan = plan.expect(200, "already exists").expect(200, ": two").expect(200, "(not built)").json();
-        let fingerprint = &plan["html"].as_str().unwrap().split_once("data-confirm=\"").unwrap().1[..64];
-        let confirm = |plan: &str| deploy("git", &format!("token={TOKEN}&confirmed=on&plan={plan}"));
+        let dialog = curl.post("/ui/do/plan?from=repository", &form).expect(200, "do/deploy-repository");
+        assert!(!dialog.body.contains(TOKEN), "{dialog:?}");
+        let plan =
+            curl.post("/ui/do/try/deploy-repository", &form).expect(200, "Deploys “two” to api, as v2.");
+        let plan = plan.expect(200, "already exists").expect(200, "(not built)").json();
+        let fingerprint = plan["fingerprint"].as_str().unwrap();
+        let confirm = |plan: &str| deploy("git", &format!("token={TOKEN}&plan={plan}"));
         confirm("of-another-commit").expect(409, "the plan has changed");
         assert_eq!(page(), "one\n");
         confirm(fingerprint).expect(200, "v2 serves");
@@ -112,7 +122,8 @@ fn cancelling_a_deploy_aborts_its_rollout() {
         let form = format!("url=http://{ADDRESS}/cgi-bin/git/shop&directory=deaf&port=80&token={TOKEN}");
 
         std::thread::scope(|scope| {
-            let deploy = scope.spawn(|| curl.post("/ui/do/plan?from=repository&allow_http=on", &form));
+            let deploy =
+                scope.spawn(|| curl.post("/ui/do/deploy-repository?from=repository&allow_http=on", &form));
             wait_for_text("starting", || node.ok(&["events", "-A"]));
             let page = wait_for_text("/ui/builds/", || curl.get("/ui/apps/deaf").body);
             let id = &page.split_once("/ui/builds/").unwrap().1[..12];
@@ -122,7 +133,8 @@ fn cancelling_a_deploy_aborts_its_rollout() {
         assert_contains(&node.ok(&["events", "-A"]), "deployment of v1 cancelled");
 
         assert!(!curl.get("/ui/apps/deaf").body.contains("Placement"));
-        curl.post("/ui/do/repo-connect", &format!("{form}&app=other")).expect(400, "tick the box");
+        curl.post("/ui/do/repo-connect", &format!("{form}&app=other"))
+            .expect(400, "tick “Send the token over plain http”");
     });
 }
 
@@ -146,8 +158,8 @@ fn later_deploy_supersedes_a_failed_commit_and_releases_show_their_messages() {
         };
         wait_for_text("failed", badge);
 
-        let fields = format!("{form}&directory=api&ref=v1&confirmed=on");
-        curl.post("/ui/do/plan?from=repository", &fields).expect(200, "Deployed api");
+        let fields = format!("{form}&directory=api&ref=v1");
+        curl.post("/ui/do/deploy-repository?from=repository", &fields).expect(200, "Deployed api");
         assert!(!wait_for_text("superseded", badge).contains("failed"));
 
         let listed: serde_json::Value =
@@ -186,7 +198,7 @@ fn a_redeploy_of_a_connected_repository_waits_for_the_rollout_in_progress() {
         let plan =
             curl.post("/ui/do/try/redeploy", "app=api").expect(200, "Waits for the rollout in progress");
         let plan = plan.expect(200, "of api replaces v2").json();
-        assert!(!plan["plan"].as_str().unwrap().contains("cancelled"), "{plan}");
+        assert!(!plan["details"].as_str().unwrap().contains("cancelled"), "{plan}");
         let confirmed = format!("app=api&plan={}", plan["fingerprint"].as_str().unwrap());
         curl.post("/ui/do/redeploy", &confirmed).expect(200, "Deploying api");
         wait_for_text("another rollout", || node.ok(&["git", "repo", "ls"]));
@@ -210,7 +222,8 @@ fn cancelling_a_build_spares_another_deploy_of_the_app() {
         let refusals = |id: &str| curl.get(&format!("/ui/builds/{id}")).body.matches("wget: ").count();
 
         std::thread::scope(|scope| {
-            let build = scope.spawn(|| curl.post("/ui/do/plan?from=repository&allow_http=on", &form));
+            let build =
+                scope.spawn(|| curl.post("/ui/do/deploy-repository?from=repository&allow_http=on", &form));
             let page = wait_for_text("/ui/builds/", || curl.get("/ui/apps").body);
             let id = &page.split_once("/ui/builds/").unwrap().1[..12];
             let image = json!({"image": "base:1", "app": "deaf", "port": 80});

@@ -132,7 +132,7 @@ fn compare(row: &str, workspace: &Workspace, show: impl Fn() -> serde_json::Valu
     assert_eq!(changes(), [""; 0], "the dry run of {row} changed something");
     confirm(preview["fingerprint"].as_str().unwrap());
 
-    let plan = format!("{} {} {}", preview["plan"], preview["effects"], preview["apps"]);
+    let plan = ["plan", "details", "effects", "apps"].map(|part| preview[part].to_string()).join(" ");
     let changes = changes();
     println!("{row}\n  {plan}\n  {changes:?}");
     assert!(!changes.is_empty(), "{row} changed nothing");

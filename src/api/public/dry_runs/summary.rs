@@ -202,7 +202,9 @@ fn of_app(states: &States, new: &App, differences: &[v1::PlanDifference]) -> Opt
     }
 
     let has_new_rollout = running_deployment(after, new).is_some() && new.deployment != old.deployment;
-    if let Some((old, new)) = intended_release(before, key).zip(release).filter(|_| !differences.is_empty()) {
+    if let Some((old, new)) = intended_release(before, key).zip(release)
+        && !differences.is_empty()
+    {
         return Some(of_release(old, new, differences));
     }
     if old.stopped && !new.stopped {

@@ -15,20 +15,32 @@ pub(super) const ACTIONS: &[Action] = &[
 
 fn start_maintenance(form: &mut Form) -> Declared {
     let app = form.app();
-    form.name("Start maintenance", &format!("of {app}"), "app maintenance on");
-    let request = v1::SetMaintenanceRequest {
-        app,
-        on: true,
-        message: form.input("message", "Message for visitors").hint("Back at noon").option("--message"),
-        allow: form.input("allow", "Addresses that still get through").hint("none").options("--allow"),
-        ..Default::default()
-    };
+    let present = form.context().app(&app).and_then(|status| status.maintenance.clone());
+    let verb = if present.is_some() { "Change maintenance" } else { "Start maintenance" };
+    form.name(verb, &format!("of {app}"), "app maintenance on");
+    if present.is_none() {
+        form.undo("maintenance-off", &[("app", app.as_str())]);
+    }
+
+    let present = present.unwrap_or_default();
+    let field = form.input("message", "Message for visitors").hint("Back at noon");
+    let message = field.initial(&present.message).option("--message");
+    let field = form.input("allow", "Addresses that still get through").hint("none");
+    let allow = field.initial(&present.allow.join(" ")).options("--allow");
+    let request = v1::SetMaintenanceRequest { app, on: true, message, allow, ..Default::default() };
     Ok(control(rpc::controls::SET_MAINTENANCE, request))
 }
 
 fn end_maintenance(form: &mut Form) -> Declared {
     let app = form.app();
     form.name("End maintenance", &format!("of {app}"), "app maintenance off");
+    if let Some(present) = form.context().app(&app).and_then(|status| status.maintenance.clone()) {
+        let allow = present.allow.join(" ");
+        form.undo(
+            "maintenance-on",
+            &[("app", app.as_str()), ("message", present.message.as_str()), ("allow", allow.as_str())],
+        );
+    }
     Ok(control(rpc::controls::SET_MAINTENANCE, v1::SetMaintenanceRequest { app, ..Default::default() }))
 }
 
@@ -38,6 +50,9 @@ fn block(form: &mut Form) -> Declared {
     let networks =
         words(&form.input("networks", "Addresses or networks").hint("203.0.113.0/24").required().value());
     form.argument_or(&networks.join(","), "CIDR");
+    if let [network] = networks.as_slice() {
+        form.undo("block-remove", &[("app", app.as_str()), ("network", network.as_str())]);
+    }
 
     let hours = form.input("hours", "Hours").initial("1").hint("until it is removed").value();
     let hours: Option<u32> = optional_number("the hours", &hours)?;

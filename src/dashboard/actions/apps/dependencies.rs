@@ -25,6 +25,7 @@ fn request(form: &mut Form) -> Declared {
         environment: form.input("environment", "Environment").hint("all").option("--environment"),
         reason: reason(form),
     };
+    form.summary(format!("Asks the owners of {} to let {} call it.", request.peer, request.app));
     let done = format!("Requested {}.", request.peer);
     Ok(call(rpc::dependencies::REQUEST, request, |reply| Outcome::changed(reply.changed, done, &[])))
 }
@@ -57,12 +58,14 @@ fn approve(form: &mut Form) -> Declared {
 
 fn set_values(form: &mut Form) -> Declared {
     let request = with_values(approval(form, "Set values for", "set"), form)?;
+    "Set".clone_into(&mut form.verb);
     let done = format!("Changed the values for {}.", request.peer);
     Ok(call(rpc::dependencies::SET_VALUES, request, |reply| Outcome::changed(reply.changed, done, &[])))
 }
 
 fn unset_values(form: &mut Form) -> Declared {
     let mut request = approval(form, "Unset a value for", "unset");
+    "Unset".clone_into(&mut form.verb);
     request.unset = vec![form.input("unset", "Name").required().argument()];
     let done = format!("Changed the values for {}.", request.peer);
     Ok(call(rpc::dependencies::SET_VALUES, request, |reply| Outcome::changed(reply.changed, done, &[])))

@@ -1,6 +1,6 @@
 //! Starts, stops, scales, rolls back and removes an app, and steers its rollout.
 
-use crate::actions::{Action, Declared, Form, Outcome, Work, call, change, number, operate};
+use crate::actions::{Action, Declared, Form, Outcome, Work, call, change, number, operate, optional_number};
 use crate::identity::Right::AppDeployer;
 use crate::{states, widgets};
 use nodectl_proto::rpc::{self, Method};
@@ -12,21 +12,25 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("stop", AppDeployer, stop).destructive().urgent(),
     Action::new("restart", AppDeployer, restart).destructive(),
     Action::new("scale", AppDeployer, scale),
-    Action::new("remove", AppDeployer, remove).destructive(),
+    Action::reading("remove", AppDeployer, |form| Box::pin(remove(form))).destructive(),
     Action::new("promote", AppDeployer, promote),
     Action::new("pause", AppDeployer, pause).urgent(),
     Action::new("resume", AppDeployer, resume),
     Action::new("abort", AppDeployer, abort).destructive().urgent(),
-    Action::new("rollback", AppDeployer, roll_back).destructive(),
+    Action::reading("rollback", AppDeployer, |form| Box::pin(roll_back(form))).destructive(),
     Action::new("uptest-run", AppDeployer, run_uptests).without_dry_run(),
 ];
 
 fn start(form: &mut Form) -> Declared {
-    Ok(on_app(rpc::apps::START, form.subject("Start", "app", "app start"), "Starting"))
+    let app = form.subject("Start", "app", "app start");
+    form.undo("stop", &[("app", app.as_str())]);
+    Ok(on_app(rpc::apps::START, app, "Starting"))
 }
 
 fn stop(form: &mut Form) -> Declared {
-    Ok(on_app(rpc::apps::STOP, form.subject("Stop", "app", "app stop"), "Stopping"))
+    let app = form.subject("Stop", "app", "app stop");
+    form.undo("start", &[("app", app.as_str())]);
+    Ok(on_app(rpc::apps::STOP, app, "Stopping"))
 }
 
 fn promote(form: &mut Form) -> Declared {
@@ -34,7 +38,9 @@ fn promote(form: &mut Form) -> Declared {
 }
 
 fn pause(form: &mut Form) -> Declared {
-    Ok(on_app(rpc::apps::PAUSE, rollout(form, "Pause"), "Paused the rollout of"))
+    let app = rollout(form, "Pause");
+    form.undo("resume", &[("app", app.as_str())]);
+    Ok(on_app(rpc::apps::PAUSE, app, "Paused the rollout of"))
 }
 
 fn resume(form: &mut Form) -> Declared {
@@ -70,12 +76,14 @@ fn scale(form: &mut Form) -> Declared {
     let status = context.app(&app).ok_or_else(|| Status::not_found(format!("there is no app {app}")))?;
 
     let mut request = v1::ScaleRequest { app: app.clone(), ..Default::default() };
+    let mut former_counts = Vec::new();
     for it in &status.processes {
         let process = &it.process;
-        let (label, count) = count_field(status, it);
+        let name = format!("count.{process}");
+        let (label, present) = count_field(status, it);
         // A count that was left alone keeps following the manifest.
-        let field = form.input(&format!("count.{process}"), &label).initial(&count).required();
-        let Some(count) = field.changed() else { continue };
+        let Some(count) = form.input(&name, &label).initial(&present).required().changed() else { continue };
+        former_counts.push((name, present));
 
         form.argument(&format!("{process}={count}"));
         if count == "auto" {
@@ -86,8 +94,10 @@ fn scale(form: &mut Form) -> Declared {
     }
     if request.counts.is_empty() && request.autoscale.is_empty() {
         form.argument("PROCESS=COUNT");
-        form.object("change a count".to_owned());
+        form.object("Change a count.".to_owned());
     }
+    let former = former_counts.iter().map(|(name, count)| (name.as_str(), count.as_str()));
+    form.undo("scale", &Vec::from_iter(former.chain([("app", app.as_str())])));
 
     request.waits = form.consent_named("waits", "--yes", "Leave the instances that do not fit pending");
     Ok(change(rpc::apps::SCALE, request, format!("Scaling {app}.")))
@@ -107,39 +117,68 @@ fn count_field(status: &v1::AppStatus, process: &v1::ProcessStatus) -> (String, 
     (name.clone(), at_start.unwrap_or(process.wanted).to_string())
 }
 
-fn remove(form: &mut Form) -> Declared {
+async fn remove(form: &mut Form) -> Declared {
     let app = form.subject("Remove", "app", "app rm");
     form.confirm_by_typing(&app);
-    let volumes = form.switch("--volumes", "Also move its volumes to the trash");
+    let volumes = trash_volumes(form, &[app.as_str()]).await;
 
     let outcome = Outcome::Moved(format!("Removing {app}."), widgets::url("apps", &[]));
     Ok(call(rpc::apps::REMOVE, v1::AppRequest { app, volumes, ..Default::default() }, |_| outcome))
 }
 
-fn roll_back(form: &mut Form) -> Declared {
+/// The box of a removal, if one of the `apps` has a volume.
+pub(super) async fn trash_volumes(form: &mut Form, apps: &[&str]) -> bool {
+    let context = form.context();
+    let request = v1::ListVolumesRequest { stale: true, ..Default::default() };
+    let has_volumes = match context.read(rpc::volumes::LIST, request).await {
+        Ok(reply) => {
+            let mut owners = reply.volumes.iter().filter_map(|volume| volume.record.as_ref()?.app.as_ref());
+            // A project whose apps are gone has only volumes left.
+            apps.is_empty() || owners.any(|owner| apps.contains(&owner.app.as_str()))
+        }
+        Err(_) => true,
+    };
+    form.switch_if(has_volumes, "--volumes", "Also move its volumes to the trash")
+}
+
+async fn roll_back(form: &mut Form) -> Declared {
     let context = form.context();
     let app = form.app();
-    let release: u64 = number("the release", &form.parameter("release"))?;
-    form.name("Roll back", &app, "rollback");
-    form.title = format!("Roll {app} back to v{release}");
-    form.argument(&format!("v{release}"));
-    let state = form.parameter("state");
-    if matches!(state.as_str(), "failed" | "reverted" | "cancelled") {
-        form.show(widgets::message(&format!("warning: the last rollout of v{release} ended as {state}")));
+    let release: Option<u64> =
+        optional_number("the release", form.parameter("release").trim_start_matches('v'))?;
+    let version = release.map(|number| format!("v{number}")).unwrap_or_default();
+    let restore_point = form.parameter("point");
+    form.argument(&version);
+    form.option("--point", &restore_point);
+
+    let request = v1::AppRequest { app: app.clone(), ..Default::default() };
+    let releases = context.read(rpc::apps::RELEASES, request).await?.releases;
+    let state = releases.iter().find(|it| Some(it.number) == release).map_or("", |it| it.state.as_str());
+    if matches!(state, "failed" | "reverted" | "cancelled") {
+        form.name("Deploy again", "", "rollback");
+        form.title = format!("Deploy {version} of {app} again");
+        form.warn(format!("the last rollout of {version} ended as {state}"));
+    } else {
+        form.name("Roll back", &app, "rollback");
     }
 
     let edits = context.app(&app).map_or(&[][..], |status| status.edits.as_slice());
-    let mut request = v1::RollbackRequest { app, release: Some(release), ..Default::default() };
-    request.with_secrets = form.switch("--with-secrets", "Take secrets and restrictions back too");
-    if !edits.is_empty() {
-        request.discard_edits = form.switch("--discard-edits", "Drop these edits");
-        form.show(widgets::list(edits));
+    let mut request = v1::RollbackRequest { app, release, restore_point, ..Default::default() };
+    let label = "Also undo every setting that was changed after a deploy";
+    request.discard_edits = form.switch_if(!edits.is_empty(), "--discard-edits", label);
+    if request.discard_edits {
+        let keys = edits.iter().filter_map(|edit| edit.split(' ').next());
+        form.warn(format!("this undoes the changes to {}", Vec::from_iter(keys).join(", ")));
     }
-    request.run_release_command = form.switch("--run-release-command", "Run the release command again");
+    // The plan names these two only if the releases differ in them.
+    request.with_secrets = form.consent("--with-secrets", "Take secrets and restrictions back too");
+    request.run_release_command = form.consent("--run-release-command", "Run the release command again");
     request.force = form.supersede();
 
-    let may_restore = context.identity().deploys_in_whole_tenant();
-    if may_restore && form.switch("--with-data", "Take its databases and volumes back too") {
+    let has_restore_point =
+        releases.iter().any(|it| it.restore_point.as_ref().is_some_and(|point| point.problem.is_empty()));
+    let may_restore = has_restore_point && context.identity().deploys_in_whole_tenant();
+    if form.switch_if(may_restore, "--with-data", "Take its databases and volumes back too") {
         return Ok(operate(rpc::data_rollbacks::START, request, "Started"));
     }
     Ok(call(rpc::apps::ROLLBACK, request, |reply| Outcome::deploying(&reply)))
@@ -147,6 +186,7 @@ fn roll_back(form: &mut Form) -> Declared {
 
 fn run_uptests(form: &mut Form) -> Declared {
     let target = form.subject("Test", "target", "app uptest");
+    form.summary(format!("Runs the uptests against the running instances of {target}."));
     Ok(call(rpc::uptests::RUN, v1::UptestRequest { target, ..Default::default() }, |reply| {
         let passed = reply.runs.iter().filter(|run| run.passed).count();
         Outcome::Done(format!("{passed} of {} passed.", widgets::plural(reply.runs.len(), "instance")))

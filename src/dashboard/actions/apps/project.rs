@@ -4,7 +4,7 @@ use super::variables;
 use crate::actions::{Action, Declared, Form, Outcome, Work, call, consents, deploys::projects};
 use crate::client::encode;
 use crate::identity::Right::Deployer;
-use crate::{pages, widgets};
+use crate::{pages, states, widgets};
 use maud::html;
 use nodectl_proto::{rpc, v1};
 
@@ -14,7 +14,7 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("project-backup", Deployer, back_up),
     Action::new("project-restore", Deployer, restore).destructive(),
     Action::new("project-passwords", Deployer, reveal_passwords).without_dry_run(),
-    Action::new("project-rm", Deployer, remove).destructive(),
+    Action::reading("project-rm", Deployer, |form| Box::pin(remove(form))).destructive(),
 ];
 
 async fn deploy(form: &mut Form, update: bool) -> Declared {
@@ -25,7 +25,8 @@ async fn deploy(form: &mut Form, update: bool) -> Declared {
     };
     let mut request = v1::DeployProjectRequest { project, update, ..Default::default() };
     let summary = context.client.write(rpc::projects::INSPECT, request.clone()).await?;
-    form.show(pages::projects::summary(&summary));
+    form.show(widgets::list(&summary.changes));
+    form.details(pages::projects::summary(&v1::ProjectSummary { changes: Vec::new(), ..summary.clone() }));
 
     let text = form.input("variables", "Values").hint("KEY=value, one a line").lines(3).verbatim();
     request.variables = variables::parse(&text)?;
@@ -36,21 +37,21 @@ async fn deploy(form: &mut Form, update: bool) -> Declared {
         request.host = form.input("host", "Domain").hint("unchanged").option("--host");
     }
     if update {
-        request.accept_codes(consents::declare_for_update(form));
+        request.accepted_findings = consents::accepted_with(form, "--leave-volumes");
         request.no_backup = form.consent("--no-backup", "Update without a backup");
-        request.remove_orphans = form.switch("--remove-orphans", "Remove the services that it no longer has");
+        request.remove_orphans =
+            form.consent("--remove-orphans", "Remove the services that it no longer has");
     }
     form.output();
 
     let encoded = encode(request.clone());
-    let steps =
-        Box::pin(async move { projects::start(&context, &summary.project, request, Vec::new()).await });
+    let steps = Box::pin(async move { projects::start(&context, &summary.project, request).await });
     Ok(Work::Stream { method: rpc::projects::DEPLOY.name, request: encoded, steps })
 }
 
 fn back_up(form: &mut Form) -> Declared {
     let project = form.subject("Back up", "project", "project backup");
-    let stop = form.switch("--stop", "Stop the project even if its volumes are on one node");
+    let stop = form.switch("--stop", "Stop the project during the backup");
     let request = v1::BackUpProjectRequest { project, stop, ..Default::default() };
     Ok(call(rpc::project_backups::CREATE, request, started))
 }
@@ -84,10 +85,12 @@ fn started(operation: v1::Operation) -> Outcome {
     )
 }
 
-fn remove(form: &mut Form) -> Declared {
+async fn remove(form: &mut Form) -> Declared {
     let project = form.subject("Remove", "project", "project rm");
     form.confirm_by_typing(&project);
-    let volumes = form.switch("--volumes", "Also move its volumes to the trash");
+    let context = form.context();
+    let apps: Vec<&str> = context.apps_of_project(&project).into_iter().map(states::app_name).collect();
+    let volumes = super::lifecycle::trash_volumes(form, &apps).await;
 
     let outcome = Outcome::Moved(format!("Removing {project}."), widgets::url("apps", &[]));
     let request = v1::RemoveProjectRequest { project, volumes, ..Default::default() };
@@ -98,7 +101,7 @@ fn reveal_passwords(form: &mut Form) -> Declared {
     let project = form.subject("Reveal", "project", "");
     let title = format!("Generated passwords of {project}");
     form.title.clone_from(&title);
-    form.note("The audit log records that you have read them.");
+    form.summary("Shows the passwords, and the audit log records that you have read them.");
 
     let request = v1::GetProjectRequest { tenant: String::new(), project };
     Ok(call(rpc::project_passwords::REVEAL, request, move |reply| {

@@ -2,6 +2,7 @@
 
 use crate::actions::{Action, Declared, Form, Outcome, call};
 use crate::identity::Right::{AppDeployer, Deployer};
+use crate::states;
 use nodectl_model::syntax::text::without_mark;
 use nodectl_proto::{rpc, v1};
 use std::collections::BTreeMap;
@@ -9,11 +10,14 @@ use tonic::Status;
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::reading("config-set", AppDeployer, |form| Box::pin(set(form))),
-    Action::new("config-unset", AppDeployer, unset).destructive(),
+    Action::reading("config-unset", AppDeployer, |form| Box::pin(unset(form))).destructive(),
     Action::new("variables", AppDeployer, import),
     Action::new("app-secret", AppDeployer, set_app_secret),
     Action::new("secret-set", Deployer, set_secret),
 ];
+
+/// A message counts more variables than these.
+const NAMES_MAX: usize = 4;
 
 async fn set(form: &mut Form) -> Declared {
     let context = form.context();
@@ -33,16 +37,36 @@ async fn set(form: &mut Form) -> Declared {
     Ok(call(rpc::config::CHANGE, request, |reply| Outcome::changed(reply.changed, message, &reply.apps)))
 }
 
-fn unset(form: &mut Form) -> Declared {
+async fn unset(form: &mut Form) -> Declared {
     let name = form.subject("Unset", "name", "config unset");
+    let app = form.app();
     let message = format!("Unset {name}.");
-    let request = v1::ChangeConfigRequest {
-        key: key(&form.app()),
-        unset: vec![name],
-        roll: form.roll(),
-        ..Default::default()
-    };
+
+    // The API unsets the deployed value too if it gets the name twice.
+    let mut unset = vec![name.clone()];
+    let label = "Return to the value that the app was deployed with";
+    if covers_deployed_value(form, &app, &name).await? && !form.checkbox("reset", label, false) {
+        form.argument(&name);
+        unset.push(name);
+    }
+    let request = v1::ChangeConfigRequest { key: key(&app), unset, roll: form.roll(), ..Default::default() };
     Ok(call(rpc::config::CHANGE, request, |reply| Outcome::changed(reply.changed, message, &reply.apps)))
+}
+
+/// Whether the app's config overrides a value from its manifest, or from the form of New app.
+async fn covers_deployed_value(form: &Form, app: &str, name: &str) -> Result<bool, Status> {
+    let context = form.context();
+    let spec = context.app(app).and_then(states::spec);
+    let is_deployed = spec.is_some_and(|spec| match &spec.config {
+        Some(config) => config.manifest.contains_key(name) || config.manifest_secrets.contains_key(name),
+        None => spec.env.contains_key(name),
+    });
+    if !is_deployed {
+        return Ok(false);
+    }
+
+    let config = context.read(rpc::config::SHOW, v1::ShowConfigRequest { key: key(app) }).await?;
+    Ok(config.values.iter().any(|it| it.variable == name && it.origin == "config set"))
 }
 
 fn import(form: &mut Form) -> Declared {
@@ -61,12 +85,17 @@ fn import(form: &mut Form) -> Declared {
     let mut variables = parse(&text)?;
     // Alone, it is refused with the reason.
     let skips_port = variables.len() > 1 && variables.remove("PORT").is_some();
+    if skips_port {
+        form.warn("skipping PORT, which is always the port of the process");
+    }
     if variables.is_empty() {
-        form.object("the text has no KEY=value line".to_owned());
+        form.object("The text has no KEY=value line.".to_owned());
     }
     let outcome = move |names: Vec<String>, apps: Vec<v1::RolledApp>| {
-        let note = if skips_port { "\nSkipped PORT: nodectl sets it to the process's port." } else { "" };
-        Outcome::changed(!names.is_empty(), format!("Set {}.{note}", names.join(", ")), &apps)
+        let set =
+            if names.len() > NAMES_MAX { format!("{} variables", names.len()) } else { names.join(", ") };
+        let note = if skips_port { "\nSkipped PORT." } else { "" };
+        Outcome::changed(!names.is_empty(), format!("Set {set}.{note}"), &apps)
     };
 
     if is_secret {
@@ -95,6 +124,8 @@ fn set_secret(form: &mut Form) -> Declared {
     let (name, value) = secret_fields(form);
     let deploy = form.switch("--deploy", "Deploy the apps that use it");
     form.flag("--detach", deploy);
+    let when = if deploy { "now" } else { "with their next deploy" };
+    form.summary(format!("Sets the secret {name}. The apps that use it get it {when}."));
     let roll = Some(v1::RollRequest { deploy, force: form.supersede(), ..Default::default() });
 
     let request = v1::SetSecretRequest { tenant: String::new(), name: name.clone(), value, roll };

@@ -57,7 +57,7 @@ fn invite(form: &mut Form) -> Declared {
     Ok(call(rpc::tokens::CREATE, request, move |reply| {
         let address = reply.addresses.first().map_or("ADDRESS", String::as_str);
         let body = invitation(&reply.link, address, &reply.token);
-        Outcome::report("Invitation", body).with_remarks(warning.as_slice(), "")
+        Outcome::report("Invitation", body).with_remarks(&context, warning.as_slice(), "")
     }))
 }
 

@@ -31,6 +31,7 @@ async fn create(form: &mut Form) -> Declared {
     let context = form.context();
     form.name("Create", "a tenant", "tenant add");
     let name = form.input("name", "Name").required().argument();
+    form.summary(format!("Creates the tenant {name}, without any apps."));
     let message = format!("Created tenant {name}.");
     if context.identity().is_administrator {
         let quota = Some(quota_fields(form, v1::Quota::default())?);
@@ -89,6 +90,11 @@ async fn set_self_service(form: &mut Form) -> Declared {
     let is_on = form.checkbox("on", "Let users create their own tenants", old.is_on);
     let state = if is_on { "on" } else { "off" };
     form.argument(state);
+    form.summary(if is_on {
+        "Users can create their own tenants."
+    } else {
+        "Only administrators create tenants."
+    });
 
     let field = form.input("per_user", "Tenants per user").initial(&old.tenants_per_user.to_string());
     let tenants_per_user = number("the number of tenants", &field.required().option("--per-user"))?;

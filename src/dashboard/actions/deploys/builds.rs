@@ -2,12 +2,12 @@
 //!
 //! The response has one JSON object a line: any number with `output`, then one as for other actions.
 
-use crate::actions::outcome::reply;
-use crate::actions::{Action, Declared, Form, Outcome, Work, respond};
+use crate::actions::outcome::{refusal, reply};
+use crate::actions::{Action, Declared, Form, Outcome, Work, declare_again, respond};
 use crate::builds::Build;
 use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
-use crate::{http, states, wording};
+use crate::{http, states};
 use ::http::{Response, StatusCode};
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -118,15 +118,17 @@ fn follow(context: Context, build: &Build) -> Response<Body> {
     let start = Some((context, build.progress.subscribe(), 0));
     let lines = futures_util::stream::unfold(start, |state| async move {
         let (context, mut changes, read_bytes) = state?;
-        let progress = changes.wait_for(|it| it.written_bytes > read_bytes || it.end.is_some()).await.ok()?;
-        let (output, written_bytes) = (progress.after(read_bytes).to_owned(), progress.written_bytes);
-        let end = progress.end.clone().filter(|_| output.is_empty());
-        drop(progress);
+        let (output, written_bytes, end) = {
+            let progress =
+                changes.wait_for(|it| it.written_bytes > read_bytes || it.end.is_some()).await.ok()?;
+            (progress.after(read_bytes).to_owned(), progress.written_bytes, progress.end.clone())
+        };
+        let end = if output.is_empty() { end } else { None };
 
         Some(match end {
             None => (json!({"output": output}), Some((context, changes, written_bytes))),
-            Some((_, Ok(outcome))) => (reply(&context, outcome), None),
-            Some((_, Err(error))) => (json!({"error": wording::for_browser(error.message())}), None),
+            Some((_, Ok(outcome))) => (reply(&Form::posted(&context), outcome), None),
+            Some((_, Err(error))) => (refusal(&declare_again(&context).await, &error), None),
         })
     });
     let frames = lines.map(|line| Ok::<_, Status>(Frame::data(Bytes::from(format!("{line}\n")))));
@@ -137,11 +139,11 @@ fn cancel(form: &mut Form) -> Declared {
     let context = form.context();
     let build = find(form)?;
     form.name("Stop", "the deploy", "");
-    form.note("The build stops. If its rollout has started, that is aborted.");
+    form.summary(format!("Stops the build of {}, and aborts its rollout if that has started.", build.app));
     Ok(Work::Steps(Box::pin(async move {
         let cancel = build.cancel.as_ref().filter(|_| build.is_running());
         cancel.ok_or_else(|| Status::failed_precondition("the build can no longer be cancelled"))?.cancel();
-        Ok(respond(&context, Ok(Outcome::Done("Cancelling the deploy.".to_owned()))))
+        Ok(respond(&context, Outcome::Done("Cancelling the deploy.".to_owned())))
     })))
 }
 
@@ -149,10 +151,10 @@ fn dismiss(form: &mut Form) -> Declared {
     let context = form.context();
     let build = find(form)?;
     form.name("Dismiss", &format!("the deploy of {}", build.app), "");
-    form.note("Removes this notice, with its output and the values of its form.");
+    form.summary("Removes this notice, with its output and the values of its form.");
     Ok(Work::Steps(Box::pin(async move {
         context.builds.dismiss(&context, &build.id);
-        Ok(respond(&context, Ok(Outcome::Done("Dismissed.".to_owned()))))
+        Ok(respond(&context, Outcome::Done("Dismissed.".to_owned())))
     })))
 }
 

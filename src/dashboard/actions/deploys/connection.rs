@@ -1,7 +1,7 @@
 //! Connects an app to a repository, whose new commits the cluster then deploys.
 
 use super::repository;
-use crate::actions::{Action, Declared, Form, Outcome, announce, call};
+use crate::actions::{Action, Declared, Form, Outcome, announce, call, consents};
 use crate::identity::Right::AppDeployer;
 use crate::sign_in::copyable;
 use maud::{Html, html};
@@ -40,11 +40,22 @@ fn connect(form: &mut Form) -> Declared {
 
     let field = form.input("token", "Access token").hint("for a private repository, a webhook and previews");
     let token = field.secret().value();
-    form.note("The token is stored encrypted. An SSH URL gets a deploy key instead.");
+    if !token.is_empty() {
+        form.note("The token is stored encrypted.");
+    }
     form.flag("--token-stdin", !token.is_empty());
-    let allow_http = form.switch("--allow-http", "Send the token even if the URL is plain http");
-    let has_previews = form.switch("--previews", "Deploy a preview of each pull request");
+    let is_exposed = url.starts_with("http://") && !token.is_empty();
+    let allow_http = form.consent("--allow-http", repository::ALLOW_HTTP);
+    if is_exposed {
+        form.offer("allow_http");
+    }
+    let has_previews =
+        form.switch_if(!token.is_empty(), "--previews", "Deploy a preview of each pull request");
     form.flag("--no-previews", !has_previews);
+
+    let followed = if branch.is_empty() { "its default branch" } else { branch.as_str() };
+    form.summary(format!("Deploys each commit of {followed} to {app}."));
+    let (accepted_findings, accepted_commit) = consents::accepted_for_commit(form);
 
     let title = format!("Connected {app}");
     let next = is_new.then(|| "/ui/apps".to_owned());
@@ -57,6 +68,8 @@ fn connect(form: &mut Form) -> Declared {
         token,
         allow_http,
         previews,
+        accepted_findings,
+        accepted_commit,
         ..Default::default()
     };
     Ok(call(rpc::repositories::CONNECT_APP, request, |reply| Outcome::Report {

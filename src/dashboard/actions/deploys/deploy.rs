@@ -1,8 +1,9 @@
 //! Plans and deploys an image, a repository or a manifest. The forms are in `pages/new_app.rs`.
 
-use super::{projects, repository};
+use super::repository;
 use crate::actions::{
-    Action, Declared, Form, Outcome, Work, apps::variables, consents, optional_number, plan, respond,
+    Action, Declared, Form, Outcome, Work, apps::variables, consents, dialog, optional_number, plan, respond,
+    view,
 };
 use crate::client::encode;
 use crate::identity::Right::AppDeployer;
@@ -11,7 +12,7 @@ use crate::widgets;
 use crate::{Repository, states};
 use data_encoding::BASE64URL_NOPAD;
 use http::Response;
-use maud::{Html, html};
+use maud::html;
 use nodectl_driver::Shown;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, deploy_request::Source};
@@ -24,16 +25,18 @@ pub(super) const ACTIONS: &[Action] =
     &[Action::new("plan", AppDeployer, plan).without_dry_run(), Action::new("deploy", AppDeployer, deploy)];
 
 fn plan(form: &mut Form) -> Declared {
-    consents::declare(form);
     Ok(Work::Steps(Box::pin(submit_source(Context::clone(&form.context())))))
 }
 
 pub(super) async fn submit_source(context: Context) -> Result<Response<Body>, Status> {
-    match context.field("from") {
-        "template" | "compose" => Box::pin(projects::plan(&context)).await,
-        "repository" if is_fetched_by_server(&context) => repository::deploy(&context).await,
-        _ => Ok(respond(&context, Box::pin(plan_app(&context)).await)),
-    }
+    let outcome = match context.field("from") {
+        "template" | "compose" => Box::pin(dialog("deploy-project", &context)).await?,
+        "repository" if is_fetched_by_server(&context) => {
+            Box::pin(dialog("deploy-repository", &context)).await?
+        }
+        _ => Box::pin(plan_app(&context)).await?,
+    };
+    Ok(respond(&context, outcome))
 }
 
 /// `nodectl dashboard` clones on the user's machine instead, unless the form has a token.
@@ -66,13 +69,12 @@ async fn plan_dialog(context: &Context) -> Result<(String, Outcome), Status> {
 
     let mut next = context.clone();
     next.fields.0.insert("request".to_owned(), BASE64URL_NOPAD.encode(&request.encode_to_vec()));
-    let mut open =
-        v1::PlanReply { findings: plan.findings.clone(), reports_findings: true, ..Default::default() };
-    open.findings.retain(|finding| finding.level() == v1::FindingLevel::NeedsConsent);
-    next.fields.0.insert("consents".to_owned(), BASE64URL_NOPAD.encode(&open.encode_to_vec()));
     next.fields.0.insert("title".to_owned(), format!("Plan for {}", plan.app));
+    if plan.compared_with.is_some() {
+        next.fields.0.insert("existing".to_owned(), plan.app.clone());
+    }
     let mut form = Form::opening(&next);
-    form.show(describe(&plan));
+    describe(&mut form, &plan);
     deploy(&mut form)?;
     Ok((plan.app, Outcome::Dialog(form.render(crate::actions::find("deploy")?))))
 }
@@ -126,36 +128,30 @@ fn deploy(form: &mut Form) -> Declared {
         form.option("-e", &format!("{name}={value}"));
     }
     request.force = form.supersede();
-    add_consents(form, &mut request);
+    for id in consents::accepted(form) {
+        request.accept(&id);
+    }
+    let existing = form.parameter("existing");
+    if !existing.is_empty() {
+        form.warn(format!("{existing} already exists"));
+    }
 
     let encoded = encode(request.clone());
     let steps = Box::pin(async move {
         let outcome = Box::pin(send(&context, request)).await?;
-        Ok(respond(&context, Ok(outcome)))
+        Ok(respond(&context, outcome))
     });
     Ok(Work::Stream { method: rpc::apps::DEPLOY.name, request: encoded, steps })
 }
 
-/// Adds the boxes for the findings that the dialog carries, and accepts those that are ticked.
-fn add_consents(form: &mut Form, request: &mut v1::DeployRequest) {
-    let encoded = BASE64URL_NOPAD.decode(form.parameter("consents").as_bytes()).unwrap_or_default();
-    let plan = v1::PlanReply::decode(encoded.as_slice()).unwrap_or_default();
-    for id in consents::declare_for_plan(form, &plan.all_findings()) {
-        request.accept(&id);
+/// Adds the parts of a plan that the dry run lacks.
+fn describe(form: &mut Form, plan: &v1::PlanReply) {
+    if plan.compared_with.is_none() {
+        form.details(html! { div data-first-plan { (widgets::differences(&plan.differences)) } });
     }
-}
-
-/// The parts of a plan that the dry run lacks.
-fn describe(plan: &v1::PlanReply) -> Html {
-    html! {
-        @if plan.compared_with.is_some() {
-            p class="banner" { (plan.app) " already exists." }
-        } @else {
-            div data-first-plan { (widgets::differences(&plan.differences)) }
-        }
-        @if !plan.unplaced.is_empty() {
-            div class="banner" { "These cannot be placed yet:" (widgets::list(&plan.unplaced)) }
-        }
+    let context = form.context();
+    for reason in &plan.unplaced {
+        form.show(view::message(&context, &format!("warning: not all instances can start yet: {reason}")));
     }
 }
 
@@ -177,7 +173,7 @@ async fn send(context: &Context, mut request: v1::DeployRequest) -> Result<Outco
         snapshot.status.iter().flat_map(|status| &status.apps).any(|app| states::app_name(app) == reply.app)
     });
     let _ = tokio::time::timeout(Duration::from_secs(2), is_listed).await;
-    Ok(Outcome::deploying(&reply).with_remarks(&reply.notes, context.field("shown")))
+    Ok(Outcome::deploying(&reply).with_remarks(context, &reply.notes, context.field("shown")))
 }
 
 async fn check_plan(context: &Context, request: &v1::DeployRequest) -> Result<(), Status> {
@@ -189,7 +185,8 @@ async fn check_plan(context: &Context, request: &v1::DeployRequest) -> Result<()
 }
 
 async fn fingerprint_of(context: &Context, request: &v1::DeployRequest) -> Result<String, Status> {
-    Ok(plan::of_request(context, rpc::apps::DEPLOY.name, encode(request.clone())).await?.1)
+    let dry_run = plan::dry_run(context, rpc::apps::DEPLOY.name, encode(request.clone())).await?;
+    Ok(dry_run.map(|it| it.fingerprint).unwrap_or_default())
 }
 
 /// `planned` with the image of `built`, unless the repository's manifest has changed between the two.

@@ -8,5 +8,12 @@ mod redeploy;
 mod repository;
 mod stacks;
 
-pub(super) const TABLES: &[&[super::Action]] =
-    &[builds::ACTIONS, connection::ACTIONS, deploy::ACTIONS, redeploy::ACTIONS, stacks::ACTIONS];
+pub(super) const TABLES: &[&[super::Action]] = &[
+    builds::ACTIONS,
+    connection::ACTIONS,
+    deploy::ACTIONS,
+    projects::ACTIONS,
+    redeploy::ACTIONS,
+    repository::ACTIONS,
+    stacks::ACTIONS,
+];

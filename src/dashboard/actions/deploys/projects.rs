@@ -1,38 +1,56 @@
 //! Deploys a template or a Compose file, after showing its images, ports and volumes, and its plan.
 
 use super::builds;
-use crate::actions::{Outcome, apps::variables, consents, plan, respond, words};
+use crate::actions::{Action, Declared, Form, Outcome, Work, apps::variables, consents, words};
 use crate::builds::Build;
 use crate::client::{Replies, encode};
+use crate::identity::Right::Deployer;
 use crate::pages::{Context, projects};
 use crate::{states, widgets};
 use futures_util::StreamExt;
 use http::Response;
-use maud::html;
 use nodectl_proto::{rpc, v1};
 use std::sync::Arc;
 use tonic::Status;
 use tonic::body::Body;
 
-pub(super) async fn plan(context: &Context) -> Result<Response<Body>, Status> {
-    let request = request(context)?;
-    let summary = context.client.write(rpc::projects::INSPECT, request.clone()).await?;
+pub(super) const ACTIONS: &[Action] =
+    &[Action::reading("deploy-project", Deployer, |form| Box::pin(confirm(form)))];
+
+/// The dialog that follows the page's form.
+async fn confirm(form: &mut Form) -> Declared {
+    let context = form.context();
+    let mut request = request(&context)?;
+    let mut summary = context.client.write(rpc::projects::INSPECT, request.clone()).await?;
     if !summary.refusals.is_empty() {
         return Err(Status::invalid_argument(summary.refusals.join("\n")));
     }
-    if context.is_checked("confirmed") {
-        return start(context, &summary.project, request, summary.warnings).await;
-    }
 
-    let facts = html! {
-        @if !context.apps_of_project(&summary.project).is_empty() {
-            p class="banner" { "The project " (summary.project) " already exists." }
-        }
-        (projects::summary(&summary))
-    };
-    let dialog =
-        plan::confirmation(context, &summary.project, facts, rpc::projects::DEPLOY.name, encode(request));
-    Ok(respond(context, Ok(dialog.await?)))
+    let project = summary.project.clone();
+    form.name("Deploy", &project, "deploy");
+    form.extends_page = true;
+    form.parameter("from");
+    form.option("--template", &request.template);
+    form.option("-f", if request.template.is_empty() { "compose.yaml" } else { "" });
+    form.option("--project-name", &project);
+    request.remove_orphans = form.consent("--remove-orphans", "Remove the services that it no longer has");
+    request.accepted_findings = consents::accepted(form);
+
+    if context.apps_of_project(&project).is_empty() {
+        let services = widgets::plural(summary.services.len(), "service");
+        form.summary(format!("Creates the project {project}, with {services}."));
+    } else {
+        form.warn(format!("the project {project} already exists"));
+    }
+    for warning in std::mem::take(&mut summary.warnings) {
+        form.warn(warning);
+    }
+    form.show(projects::summary(&summary));
+    form.output();
+
+    let encoded = encode(request.clone());
+    let steps = Box::pin(async move { start(&context, &project, request).await });
+    Ok(Work::Stream { method: rpc::projects::DEPLOY.name, request: encoded, steps })
 }
 
 fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
@@ -45,37 +63,32 @@ fn request(context: &Context) -> Result<v1::DeployProjectRequest, Status> {
     }
 
     let field = |name: &str| context.field(name).trim().to_owned();
-    let mut request = v1::DeployProjectRequest {
+    Ok(v1::DeployProjectRequest {
         project: field("project"),
         template: field("template"),
         compose: context.field("compose").replace("\r\n", "\n"),
         host: field("host"),
         publish: words(context.field("publish")),
-        remove_orphans: context.is_checked("remove_orphans"),
         variables,
         ..Default::default()
-    };
-    request.accept_codes(consents::posted(context));
-    Ok(request)
+    })
 }
 
-/// Starts the deploy if its plan still holds, and follows it. `shown` are the warnings that the user has confirmed.
+/// Starts the deploy if its plan still holds, and follows it.
 pub(in crate::actions) async fn start(
     context: &Context,
     project: &str,
     request: v1::DeployProjectRequest,
-    shown: Vec<String>,
 ) -> Result<Response<Body>, Status> {
     let replies =
         context.client.with_plan(context.field("plan")).start(rpc::projects::DEPLOY, request).await?;
     let build = context.builds.begin(context, project, None);
-    Ok(builds::detach(context, build.clone(), Box::pin(record(context.clone(), build, shown, replies))))
+    Ok(builds::detach(context, build.clone(), Box::pin(record(context.clone(), build, replies))))
 }
 
 async fn record(
     context: Context,
     build: Arc<Build>,
-    shown: Vec<String>,
     mut replies: Replies<v1::DeployProjectOutput>,
 ) -> Result<Outcome, Status> {
     let mut warnings = Vec::new();
@@ -85,7 +98,7 @@ async fn record(
         warnings.extend(output.warnings);
     }
 
-    Ok(finished(&context, &build.app).await?.with_remarks(&warnings, &shown.join("\n")))
+    Ok(finished(&context, &build.app).await?.with_remarks(&context, &warnings, context.field("shown")))
 }
 
 /// The outcome of a deploy of the app or project `name` whose output has ended. Its rollouts may not have.

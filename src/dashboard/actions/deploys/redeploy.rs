@@ -2,7 +2,6 @@
 
 use super::{deploy, repository};
 use crate::actions::{Action, Declared, Form, Work, announce, apps::edits, call, consents};
-use crate::client::encode;
 use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
 use nodectl_proto::{rpc, v1};
@@ -16,11 +15,13 @@ async fn redeploy(form: &mut Form) -> Declared {
     form.name("Redeploy", &app, "deploy");
 
     let request = v1::ListRepositoriesRequest { app: app.clone(), ..Default::default() };
-    if !context.read(rpc::repositories::LIST, request).await?.repositories.is_empty() {
+    if let Some(connected) = context.read(rpc::repositories::LIST, request).await?.repositories.pop() {
         form.name("Redeploy", &app, "git repo set");
+        form.earlier_refusal = connected.message;
         let message = format!("Deploying {app} from its repository.");
-        let mut request = v1::ConnectRepositoryRequest { app, ..Default::default() };
-        consents::declare_for_commit(form, &mut request);
+        let (accepted_findings, accepted_commit) = consents::accepted_for_commit(form);
+        let request =
+            v1::ConnectRepositoryRequest { app, accepted_findings, accepted_commit, ..Default::default() };
         return Ok(announce(rpc::repositories::CONNECT_APP, request, message));
     }
 
@@ -35,18 +36,12 @@ async fn redeploy(form: &mut Form) -> Declared {
     }
     let options = Some(v1::EditOptions { force: form.supersede(), ..Default::default() });
     let request = v1::EditRequest { app, redeploy: true, options, ..Default::default() };
-    Ok(call(rpc::edits::SET, request, |reply| edits::outcome(v1::EditReply { changed: true, ..reply })))
+    Ok(call(rpc::edits::SET, request, edits::outcome))
 }
 
 /// Sends the form of New app, with the remembered source.
 fn from_repository(form: &mut Form, context: &Context, source: v1::AppSource) -> Declared {
-    form.option("--repo", &source.url);
-    form.option("--ref", &source.reference);
-    form.argument(&source.directory);
     form.input("token", "Access token").hint("for a private repository; it is not stored").secret().value();
-    form.consent_named("allow_http", "", "Send the token even if the URL is plain http");
-    consents::declare(form);
-    form.output();
 
     let mut context = context.clone();
     let fields = [
@@ -56,13 +51,12 @@ fn from_repository(form: &mut Form, context: &Context, source: v1::AppSource) ->
         ("directory", source.directory),
     ];
     context.fields.0.extend(fields.map(|(name, value)| (name.to_owned(), value)));
-    if !deploy::is_fetched_by_server(&context) {
-        form.note("Without a token, this machine clones the repository, and the next dialog shows the plan.");
-        return Ok(Work::Steps(Box::pin(deploy::submit_source(context))));
+    if deploy::is_fetched_by_server(&context) {
+        return repository::declare(form, context);
     }
 
-    let request = repository::request(&context)?;
-    let encoded = encode(request.clone());
-    let steps = Box::pin(repository::start(context, request));
-    Ok(Work::Stream { method: rpc::git_deploys::DEPLOY.name, request: encoded, steps })
+    repository::add_source_to_command(form, &context);
+    "Show plan".clone_into(&mut form.verb);
+    form.summary("Clones the repository on this machine, and then shows the plan.");
+    Ok(Work::Steps(Box::pin(deploy::submit_source(context))))
 }

@@ -1,9 +1,10 @@
 //! Has a server fetch, build and deploy a repository.
 
 use super::{builds, projects};
-use crate::actions::{Outcome, apps::variables, consents, optional_number, plan, respond};
+use crate::actions::{Action, Declared, Form, Outcome, Work, apps::variables, consents, optional_number};
 use crate::builds::Build;
 use crate::client::{Replies, encode};
+use crate::identity::Right::AppDeployer;
 use crate::pages::Context;
 use crate::widgets;
 use futures_util::StreamExt;
@@ -14,43 +15,63 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-/// A new app is deployed at once, as with `git push`. An existing one is replaced once its plan is confirmed.
-pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> {
-    let request = request(context)?;
-    let exists = context.app(&request.app).is_some() || !context.apps_of_project(&request.app).is_empty();
-    if !exists || context.is_checked("confirmed") {
-        return start(context.clone(), request).await;
-    }
+pub(super) const ACTIONS: &[Action] = &[Action::new("deploy-repository", AppDeployer, confirm)];
 
-    let banner = maud::html! { p class="banner" { (request.app) " already exists." } };
-    let encoded = encode(request.clone());
-    let dialog =
-        plan::confirmation(context, &request.app, banner, rpc::git_deploys::DEPLOY.name, encoded).await?;
-    Ok(respond(context, Ok(dialog)))
+pub(super) const ALLOW_HTTP: &str = "Send the token over plain http";
+
+/// The dialog that follows the page's form.
+fn confirm(form: &mut Form) -> Declared {
+    let context = Context::clone(&form.context());
+    let app = app_of(&context);
+    form.name("Deploy", &app, "deploy");
+    form.extends_page = true;
+    form.parameter("from");
+    form.option("--name", &app);
+    if context.app(&app).is_some() || !context.apps_of_project(&app).is_empty() {
+        form.warn(format!("{app} already exists"));
+    }
+    declare(form, context)
 }
 
-pub(super) fn request(context: &Context) -> Result<v1::DeployRepositoryRequest, Status> {
+/// The rest of a dialog that deploys the repository in the fields of `context`.
+pub(super) fn declare(form: &mut Form, context: Context) -> Declared {
+    add_source_to_command(form, &context);
+    form.output();
+
     let field = |name: &str| context.field(name).trim().to_owned();
-    let mut request = v1::DeployRepositoryRequest {
-        app: app_of(context),
+    let request = v1::DeployRepositoryRequest {
+        app: app_of(&context),
         url: field("url"),
         reference: field("ref"),
         directory: field("directory"),
         token: field("token"),
-        allow_http: context.is_checked("allow_http"),
+        allow_http: allow_http(form, &context),
+        accepted_findings: consents::accepted(form),
         port: optional_number("the port", context.field("port"))?,
         env: variables::parse(context.field("env"))?,
         ..Default::default()
     };
-    request.accepted_findings = consents::posted(context).iter().map(ToString::to_string).collect();
-    Ok(request)
+    let encoded = encode(request.clone());
+    let steps = Box::pin(start(context, request));
+    Ok(Work::Stream { method: rpc::git_deploys::DEPLOY.name, request: encoded, steps })
+}
+
+pub(super) fn add_source_to_command(form: &mut Form, context: &Context) {
+    form.option("--repo", context.field("url").trim());
+    form.option("--ref", context.field("ref").trim());
+    form.argument(context.field("directory").trim());
+}
+
+/// The box appears while a token would be sent over plain http. `deploy --repo` needs no flag for that.
+fn allow_http(form: &mut Form, context: &Context) -> bool {
+    if context.field("url").trim().starts_with("http://") && context.is_checked("token") {
+        form.offer("allow_http");
+    }
+    form.consent_named("allow_http", "", ALLOW_HTTP)
 }
 
 /// Starts the deploy if its plan still holds, and follows it.
-pub(super) async fn start(
-    context: Context,
-    request: v1::DeployRepositoryRequest,
-) -> Result<Response<Body>, Status> {
+async fn start(context: Context, request: v1::DeployRepositoryRequest) -> Result<Response<Body>, Status> {
     let app = request.app.clone();
     let replies =
         context.client.with_plan(context.field("plan")).start(rpc::git_deploys::DEPLOY, request).await?;
@@ -72,7 +93,11 @@ async fn record(
     let releases = context.client.write(rpc::apps::RELEASES, request).await.unwrap_or_default().releases;
     let serving = releases.into_iter().find(|release| release.state == "serving").unwrap_or_default();
     let warnings: Vec<String> = serving.warnings.iter().map(|it| widgets::as_warning(it)).collect();
-    Ok(projects::finished(&context, &build.app).await?.with_remarks(&warnings, ""))
+    Ok(projects::finished(&context, &build.app).await?.with_remarks(
+        &context,
+        &warnings,
+        context.field("shown"),
+    ))
 }
 
 /// The app that the form names, or else the one that is named after its repository.

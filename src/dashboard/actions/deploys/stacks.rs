@@ -53,11 +53,14 @@ fn define(form: &mut Form, old: v1::SetStackRequest) -> Work {
     form.option("--script", "provision.sh");
     let no_pull = form.switch("--no-pull", "Use the cluster's copy of the base image");
 
+    let name = old.stack.as_ref().map_or("", |stack| stack.name.as_str());
+    form.summary(format!("Saves the stack {name}, and builds a new version of it. No app changes yet."));
+
     let context = form.context();
     let request = v1::SetStackRequest { base, script, ..old };
     Work::Steps(Box::pin(async move {
         let outcome = save_and_build(&context, request, no_pull).await?;
-        Ok(respond(&context, Ok(outcome)))
+        Ok(respond(&context, outcome))
     }))
 }
 
@@ -111,9 +114,10 @@ async fn rebuild(form: &mut Form) -> Declared {
             lines.push(format!("{name}: {} v{} to v{}", it.stack, it.version, it.latest_version));
             by_tenant.entry(it.tenant).or_default().insert(it.app);
         } else {
-            lines.push(format!("{name} is left out, because {}", it.obstacle));
+            form.warn(format!("{name} is left out, because {}", it.obstacle));
         }
     }
+    form.summary(format!("Rebuilds and deploys {}.", plural(lines.len(), "app")));
     form.set_plan(widgets::list(&lines));
 
     Ok(Work::Steps(Box::pin(async move {
@@ -123,6 +127,6 @@ async fn rebuild(form: &mut Form) -> Declared {
             drop(context.client.start(rpc::stacks::REBUILD, request).await?);
         }
         let message = format!("Rebuilding {}. Activity shows each rollout or failure.", plural(count, "app"));
-        Ok(respond(&context, Ok(Outcome::Done(message))))
+        Ok(respond(&context, Outcome::Done(message)))
     })))
 }
