@@ -3,7 +3,7 @@
 //! A tenant's owner chooses the issuer, and the issuer the URL of its keys. So both fetches reach only the addresses
 //! that git may reach for that tenant.
 
-use super::{DISCOVERY_PATH, Error, KeySet, check_issuer, claims, fetch, host_and_port, http_client};
+use super::{DISCOVERY_PATH, Error, KeySet, check_issuer, claims, configure, fetch, host_and_port};
 use super::{secure_url, unreachable};
 use crate::git::Destinations;
 use nodectl_model::ClusterState;
@@ -88,10 +88,7 @@ pub(crate) async fn fetch_keys(trust: &Trust, destinations: &Destinations) -> Re
 async fn get<T: DeserializeOwned>(url: &str, trust: &Trust, destinations: &Destinations) -> Result<T, Error> {
     let parsed = secure_url(url).map_err(Error::Invalid)?;
     let (host, port) = host_and_port(&parsed);
-    let addresses = destinations.resolve(&host, port).await.map_err(|error| unreachable(url, &error))?;
-
-    // A proxy, or a second lookup, would bypass the check of the addresses.
-    let http = http_client(&trust.ca_pem).no_proxy().resolve_to_addrs(&host, &addresses).build();
-    let http = http.map_err(|error| unreachable(url, &error))?;
+    let builder = destinations.http_client(&host, port).await.map_err(|error| unreachable(url, &error))?;
+    let http = configure(builder, &trust.ca_pem).build().map_err(|error| unreachable(url, &error))?;
     fetch(http.get(parsed), url).await
 }

@@ -131,7 +131,7 @@ impl Client {
     pub async fn discover(provider: Provider) -> Result<Self, Error> {
         let base = provider.issuer.trim_end_matches('/');
         let url = secure_url(&format!("{base}{DISCOVERY_PATH}")).map_err(Error::Invalid)?;
-        let mut builder = http_client(&provider.ca_pem);
+        let mut builder = configure(outbound::http_client(), &provider.ca_pem);
         if is_loopback(&url) {
             builder = builder.no_proxy();
         }
@@ -243,8 +243,8 @@ impl Client {
     }
 }
 
-fn http_client(ca_pem: &str) -> reqwest::ClientBuilder {
-    outbound::http_client()
+fn configure(builder: reqwest::ClientBuilder, ca_pem: &str) -> reqwest::ClientBuilder {
+    builder
         .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
         // A redirect could take the client secret elsewhere, or lead to an address that was not checked.
         .redirect(reqwest::redirect::Policy::none())

@@ -35,9 +35,7 @@ pub(crate) struct Job {
 impl Api {
     pub(super) async fn make_trust(&self, request: v1::AddTrustRequest) -> Result<v1::AddTrustReply, Fault> {
         let state = self.view(false).await?.state;
-        if state.feature_level < LEVEL_9 {
-            return Err(Fault::Conflict("a trust can be added only once all nodes run nodectl 0.9".into()));
-        }
+        state.require_level(LEVEL_9, "a trust")?;
 
         let (mut record, name) = self.trust_record(&state, &request)?;
         let mut trust = parse_trust(request, &name)?;
