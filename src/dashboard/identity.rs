@@ -95,6 +95,28 @@ pub(super) fn describe<'a>(grants: impl IntoIterator<Item = &'a v1::Grant>) -> S
     if all.is_empty() { "administrator".to_owned() } else { all.join(", ") }
 }
 
+/// What a token is for, as a noun.
+pub(super) fn token_purpose(token: &v1::Token) -> &'static str {
+    match token.kind() {
+        v1::TokenKind::Operator if token.trust.is_some() => "CI trust",
+        v1::TokenKind::Operator if token.is_invitation() => "invitation",
+        v1::TokenKind::Operator => "login token",
+        v1::TokenKind::Push => "push token",
+        v1::TokenKind::Metrics => "metrics token",
+        v1::TokenKind::Server => "token for new servers",
+        v1::TokenKind::Worker => "token for new workers",
+        v1::TokenKind::Unknown => "token",
+    }
+}
+
+/// The roles that a token gives.
+pub(super) fn token_roles(token: &v1::Token) -> String {
+    if token.grant.is_none() && token.kind() != v1::TokenKind::Operator {
+        return "whole cluster".to_owned();
+    }
+    describe(token.grants())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

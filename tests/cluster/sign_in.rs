@@ -308,9 +308,12 @@ fn command_line_follows_the_groups(site: &Site<'_>) {
 
     let whoami = || site.stage.person(&home).args(["user", "whoami"]).output().unwrap();
     assert!(text(&whoami().stdout).contains("deployer"), "{:?}", whoami());
+    site.post("ann", "/ui/do/block-add", "app=wiki&networks=203.0.113.0/24", 200, "");
+    assert!(site.nodectl("audit --app wiki --user ann@corp.test").contains("Controls/AddBlocks"));
     site.set_groups_of_ann(&["staff"]);
     site.expect("ann", &[&format!("{DASHBOARD}/ui/sign-in/start")], 200, "ann@corp.test");
     wait_for_text("viewer", || Ok(text(&whoami().stdout)));
+    site.post("ann", "/ui/do/block-add", "app=wiki&networks=198.51.100.0/24", 403, "has the role viewer");
 
     site.nodectl("user oidc rm");
     wait_for("the login to end", SOON, || (!whoami().status.success()).then_some(()).ok_or(String::new()));

@@ -1,11 +1,11 @@
-//! Users, tokens, SSH keys, and the names of secrets.
+//! Users, invitations, trusted CI jobs, tokens, SSH keys, and the names of secrets.
 
 use super::{Context, Page};
 use crate::identity;
 use crate::widgets::{self, hint, section};
 use maud::{Html, html};
 use nodectl_proto::rpc;
-use nodectl_proto::v1::{self, TenantRole, TokenKind};
+use nodectl_proto::v1::{self, TenantRole};
 
 pub(super) async fn render(context: &Context) -> Page {
     let identity = context.identity();
@@ -22,10 +22,11 @@ pub(super) async fn render(context: &Context) -> Page {
         Err(error) => widgets::unavailable(&error),
     };
 
-    let tokens = match context.read(rpc::tokens::LIST, v1::ListTokensRequest::default()).await {
-        Ok(reply) => tokens(context, reply.tokens),
-        Err(error) => widgets::unavailable(&error),
-    };
+    let [invitations, trusts, tokens] =
+        match context.read(rpc::tokens::LIST, v1::ListTokensRequest::default()).await {
+            Ok(reply) => token_tables(context, &reply.tokens),
+            Err(error) => [html! {}, html! {}, widgets::unavailable(&error)],
+        };
 
     let keys = match context.read(rpc::ssh_keys::LIST, v1::ListSshKeysRequest::default()).await {
         Ok(reply) => keys(context, reply.keys),
@@ -38,6 +39,8 @@ pub(super) async fn render(context: &Context) -> Page {
             widgets::filter("Filter users, tokens and keys", context.field("q")),
         ),
         section("Users", context.button("Invite", "invite", &[]), users),
+        invitations,
+        section("Trusted CI jobs", context.button("Trust CI jobs", "trust-add", &[]), trusts),
         section("Tokens", hint("nodectl user token add"), tokens),
         section("SSH keys", hint("nodectl git key add"), keys),
         secrets(context).await,
@@ -46,91 +49,144 @@ pub(super) async fn render(context: &Context) -> Page {
     Page::new("Access", "nodectl user ls", parts)
 }
 
-/// One row for each role of a user.
 fn users(context: &Context, users: &[v1::UserView]) -> Html {
-    let mut roles: Vec<(&v1::UserView, Option<&v1::Grant>, Option<u64>)> = Vec::new();
-    for user in users {
-        roles.extend(user.grants.is_empty().then_some((user, None, None)));
-        roles.extend(user.grants_with_expiry().map(|(grant, expiry)| (user, Some(grant), expiry)));
-    }
+    let matches =
+        |user: &&v1::UserView| context.matches(&|| format!("{} {} {}", user.name, user.id, roles_of(user)));
+    let shown: Vec<&v1::UserView> = users.iter().filter(matches).collect();
 
-    roles.retain(|(user, grant, _)| {
-        context.matches(&|| format!("{} {} {}", user.name, user.id, role_of(user, *grant)))
-    });
-
-    let mut rows = roles.into_iter().map(|(user, grant, expiry)| {
-        let tenant = grant.map_or("", |grant| grant.tenant.as_str());
-        let role = grant.map_or("", |grant| identity::role_name(grant.role()));
-        let only = grant.and_then(|grant| grant.app.as_deref()).unwrap_or_default();
+    let mut rows = shown.into_iter().map(|user| {
         // The audit log records the user as the request names it. A name that could be an ID might select another.
         let is_like_id = user.name.contains('#') || user.name.chars().all(|c| c.is_ascii_hexdigit());
         let is_unique = !is_like_id && users.iter().filter(|other| other.name == user.name).count() == 1;
         let id = if is_unique { user.name.clone() } else { format!("{}#{}", user.name, user.id) };
-        let of_user = [
-            ("id", id.as_str()),
-            ("name", user.name.as_str()),
-            ("tenant", tenant),
-            ("role", role),
-            ("only", only),
-            ("has_others", if user.grants.len() > 1 { "on" } else { "" }),
-        ];
-        html! { tr id={ "user-" (user.id) "-" (tenant) @if !only.is_empty() { "-" (only) } } {
-            td { (user.name) }
-            td { code { (format!("{:.8}", user.id)) } }
+        let of_user = [("id", id.as_str())];
+        html! { tr id={ "user-" (user.id) } {
+            td { (user.name) @if !is_unique { " " code class="dim" { "#" (format!("{:.8}", user.id)) } } }
             td class="wrap" {
-                (role_of(user, grant))
-                @if let Some(at) = expiry { div class="dim" { "Expiry: " (widgets::time(at)) } }
+                @if user.grants.is_empty() { (roles_of(user)) }
+                @for (grant, expiry) in user.grants_with_expiry() { div {
+                    (identity::describe([grant]))
+                    @if let Some(at) = expiry { span class="dim" { " until " (widgets::local_time(at)) } }
+                } }
             }
             td { (widgets::time(user.created_at_ms)) }
             td class="end" {
-                @if grant.is_some() { (context.button("Change role", "user-role", &of_user)) }
+                @if !user.grants.is_empty() { (context.button("Change role", "user-role", &of_user)) }
                 (context.button("Remove", "user-remove", &of_user))
             }
         } }
     });
 
-    let table = widgets::table(&["User", "ID", "Role", "First login", ""], "No users.", &mut rows);
+    let table = widgets::table(&["User", "Roles", "First login", ""], "No users.", &mut rows);
     html! { div class="stacked" { (table) } }
 }
 
 /// A user of the identity provider who only visits apps has no role.
-fn role_of(user: &v1::UserView, grant: Option<&v1::Grant>) -> String {
-    if grant.is_none() && !user.is_administrator { "no role".to_owned() } else { identity::describe(grant) }
+fn roles_of(user: &v1::UserView) -> String {
+    if user.grants.is_empty() && !user.is_administrator {
+        return "no role".to_owned();
+    }
+    identity::describe(&user.grants)
 }
 
-fn tokens(context: &Context, views: Vec<v1::TokenView>) -> Html {
-    let with_logins = views.into_iter().map(|view| {
-        let logins: Vec<String> = view.operators.into_iter().map(|operator| operator.name).collect();
-        (view.token.unwrap_or_default(), logins.join(", "))
-    });
-    let mut tokens: Vec<_> = with_logins.collect();
-    tokens.retain(|(token, logins)| context.matches(&|| format!("{} {} {logins}", token.id, access(token))));
+/// A token with its logins.
+type Listed<'a> = (&'a v1::Token, &'a v1::TokenView);
 
-    let mut rows = tokens.iter().map(|(token, logins)| {
+/// The open invitations, the trusts and the other tokens. An accepted invitation shows as its user.
+fn token_tables(context: &Context, views: &[v1::TokenView]) -> [Html; 3] {
+    let [mut open, mut trusted, mut others]: [Vec<Listed<'_>>; 3] = Default::default();
+    for view in views {
+        let Some(token) = view.token.as_ref().filter(|token| context.matches(&|| searched_text(token, view)))
+        else {
+            continue;
+        };
+        if token.trust.is_some() {
+            trusted.push((token, view));
+        } else if !token.is_invitation() {
+            others.push((token, view));
+        } else if token.uses_left != Some(0) {
+            open.push((token, view));
+        }
+    }
+
+    let open = html! { @if !open.is_empty() { (section("Open invitations", html! {}, invitations(context, &open))) } };
+    [open, trusts(context, &trusted), tokens(context, &others)]
+}
+
+fn searched_text(token: &v1::Token, view: &v1::TokenView) -> String {
+    let mut words =
+        vec![token.id.clone(), token.created_by.clone(), identity::token_roles(token), logins(view)];
+    words.push(identity::token_purpose(token).to_owned());
+    if let Some(trust) = &token.trust {
+        words.push(trust.issuer.clone());
+        words.extend(trust.conditions());
+    }
+    words.join(" ")
+}
+
+fn invitations(context: &Context, listed: &[Listed<'_>]) -> Html {
+    let mut rows = listed.iter().map(|(token, _)| {
         html! { tr id={ "token-" (token.id) } {
-            td { code { (token.id) } }
-            td { (token.kind().as_str_name().trim_start_matches("TOKEN_KIND_").to_lowercase()) }
-            td { (access(token)) }
-            td { (widgets::time(token.created_at_ms)) " by " (token.created_by) }
-            td { @if let Some(at) = token.expires_at_ms { (widgets::time(at)) } @else { "never" } }
-            td { (token.used) @if let Some(left) = token.uses_left { ", " (left) " left" } }
-            td class="wrap" { (logins) }
-            td class="end" { (context.button("Revoke", "token-revoke", &[("id", token.id.as_str())])) }
+            td class="wrap" { (identity::token_roles(token)) }
+            (lifetime_cells(token))
+            td class="end" { (revoke_button(context, token)) }
+        } }
+    });
+    html! { div class="stacked" { (widgets::table(&["Roles", "Created", "Expires", ""], "", &mut rows)) } }
+}
+
+fn trusts(context: &Context, listed: &[Listed<'_>]) -> Html {
+    let mut rows = listed.iter().map(|(token, view)| {
+        let trust = token.trust.clone().unwrap_or_default();
+        html! { tr id={ "token-" (token.id) } {
+            td class="wrap" {
+                (trust.issuer.trim_start_matches("https://"))
+                @for condition in trust.conditions() { div { code { (condition) } } }
+                details { summary { "Login command" } (crate::sign_in::copyable(&view.login_command)) }
+            }
+            td class="wrap" { (identity::token_roles(token)) }
+            (lifetime_cells(token))
+            td { (widgets::plural(token.used as usize, "login")) }
+            td class="end" { (revoke_button(context, token)) }
         } }
     });
 
-    widgets::table(
-        &["Token", "Kind", "Role", "Created", "Expires", "Used", "Logins", ""],
-        "No tokens.",
-        &mut rows,
-    )
+    let empty = "No CI jobs are trusted. With a trust, GitHub Actions and GitLab CI need no stored secret.";
+    html! { div class="stacked" { (widgets::table(&["Jobs", "Roles", "Created", "Expires", "Used", ""], empty, &mut rows)) } }
 }
 
-fn access(token: &v1::Token) -> String {
-    if token.grant.is_none() && token.kind() != TokenKind::Operator {
-        return "whole cluster".to_owned();
+fn tokens(context: &Context, listed: &[Listed<'_>]) -> Html {
+    let mut rows = listed.iter().map(|(token, view)| {
+        html! { tr id={ "token-" (token.id) } {
+            td { (identity::token_purpose(token)) " " code class="dim" { (token.id) } }
+            td class="wrap" { (identity::token_roles(token)) }
+            (lifetime_cells(token))
+            td class="wrap" {
+                @if token.used > 0 { (widgets::plural(token.used as usize, "time")) }
+                @if !view.operators.is_empty() { ", by " (logins(view)) }
+                @if let Some(left) = token.uses_left { div class="dim" { (left) " left" } }
+            }
+            td class="end" { (revoke_button(context, token)) }
+        } }
+    });
+
+    let columns = ["Token", "Roles", "Created", "Expires", "Used", ""];
+    html! { div class="stacked" { (widgets::table(&columns, "No tokens.", &mut rows)) } }
+}
+
+fn logins(view: &v1::TokenView) -> String {
+    view.operators.iter().map(|operator| operator.name.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+fn lifetime_cells(token: &v1::Token) -> Html {
+    html! {
+        td { (widgets::time(token.created_at_ms)) " by " (token.created_by) }
+        td { @if let Some(at) = token.expires_at_ms { (widgets::time(at)) } @else { "never" } }
     }
-    identity::describe(token.grants())
+}
+
+fn revoke_button(context: &Context, token: &v1::Token) -> Html {
+    context.button("Revoke", "token-revoke", &[("id", token.id.as_str())])
 }
 
 fn keys(context: &Context, mut keys: Vec<v1::SshKey>) -> Html {

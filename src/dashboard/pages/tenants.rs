@@ -7,14 +7,14 @@ use crate::{identity, scope};
 use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
-/// The value of `since`, the label, and the days.
+/// The value of the parameter `period`, the label, and the days. Live updates take the name `since` for themselves.
 const PERIODS: [(&str, &str, u64); 4] =
     [("", "Reserved now", 0), ("24h", "Used in 24 hours", 1), ("7d", "7 days", 7), ("30d", "30 days", 30)];
 const HOUR_MS: u64 = 3_600_000;
 
 pub(super) async fn render(context: &Context) -> Page {
     let (since, _, days) =
-        PERIODS.into_iter().find(|it| it.0 == context.field("since")).unwrap_or(PERIODS[0]);
+        PERIODS.into_iter().find(|it| it.0 == context.field("period")).unwrap_or(PERIODS[0]);
     let tabs = period_tabs(since);
 
     let (command, body) = if since.is_empty() {
@@ -50,7 +50,7 @@ pub(super) async fn render(context: &Context) -> Page {
 fn period_tabs(since: &str) -> Html {
     let mut tabs = PERIODS
         .into_iter()
-        .map(|(value, label, _)| (label, widgets::url("tenants", &[("since", value)]), value == since));
+        .map(|(value, label, _)| (label, widgets::url("tenants", &[("period", value)]), value == since));
     widgets::tabs("Period", &mut tabs)
 }
 

@@ -37,7 +37,7 @@ fn an_administrator_manages_tenants_and_a_member_sees_only_its_own() {
             "[...document.querySelectorAll('tr')].find((row) => row.innerText.includes('push')) \
              .querySelector('button').click(); return true",
         );
-        confirm(&browser, "Revoked the token.");
+        confirm(&browser, "Revoked the push token.");
 
         browser.click("nav a[href='/ui/t/billing/activity']");
         browser.click("nav a[href='/ui/t/billing/audit']");
@@ -49,6 +49,66 @@ fn an_administrator_manages_tenants_and_a_member_sees_only_its_own() {
         browser.fill("dialog [name=confirm]", "billing");
         confirm(&browser, "Removed tenant billing.");
         browser.until("return location.pathname === '/ui/t/default/tenants' && !$('#tenant-billing')");
+    });
+}
+
+#[test]
+fn invitations_and_removals_give_and_take_what_their_dialogs_say() {
+    with_nodes(1, |stage| {
+        load_image(stage);
+        stage.inside().enter();
+        stage.ok_at("node-1", &["tenant", "add", "billing"]);
+        for app in ["shop", "staging"] {
+            stage.ok_at(
+                "node-1",
+                &["deploy", "--image", "shop:1", "--port", "8080", "--name", app, "--detach"],
+            );
+        }
+        let mut local = Local::start(stage);
+        let (anonymous, code) = local.code();
+        let administrator = anonymous.header(&log_in(&anonymous, &code));
+        anonymous.get("/ui/invite").expect(200, "has not been used up");
+        administrator.get("/ui/apps/staging").expect(200, "tab=shell");
+
+        let form = same_origin(&administrator);
+        administrator.get("/ui/do/invite").expect(200, "becomes viewer of default.");
+        form.post("/ui/do/try/invite", "role=viewer&deploys=stagign").expect(200, "has no app stagign");
+        let invitation = form.post("/ui/do/invite", "role=viewer&deploys=staging");
+        let invitation = invitation.expect(200, "viewer of default, deployer of default/staging").body;
+        let link = format!("{}/ui/invite#code=", address(stage));
+        let code = invitation.split_once(&link).unwrap().1.split('<').next().unwrap();
+
+        let jar = local.home.path().join("cookies").display().to_string();
+        let ann = Curl::of_node(stage, "node-1").with(&["--cookie", &jar, "--cookie-jar", &jar]);
+        same_origin(&ann).post("/ui/login", &format!("code={code}&name=ann")).expect(200, "/ui/welcome");
+        ann.get("/ui/apps/staging").expect(200, "tab=shell");
+        assert!(!ann.get("/ui/apps/shop").expect(200, "shop").body.contains("tab=shell"));
+        ann.get("/ui/apps/shop?tab=shell").expect(200, "needs the role deployer for shop");
+        same_origin(&ann)
+            .post("/ui/do/invite", "role=owner")
+            .expect(403, "viewer, and deployer for app staging");
+
+        let second = stage.ok_at("node-1", &["tenant", "invite", "billing", "--role", "viewer"]);
+        let second = second.trim().rsplit(' ').next().unwrap();
+        same_origin(&ann).post("/ui/login", &format!("code={second}&name=ann")).expect(200, "/ui/t/billing");
+        let page = administrator.get("/ui/access").expect(200, "viewer of billing").body;
+        assert_eq!(page.matches("<td>ann</td>").count(), 1, "{page}");
+        assert!(!page.contains("Open invitations"));
+
+        form.post("/ui/do/try/user-remove", "id=ann&scope=default/staging")
+            .expect(200, "user rm ann --app staging");
+        form.post("/ui/do/user-remove", "id=ann&scope=default/staging")
+            .expect(200, "stays viewer of default");
+        form.post("/ui/do/user-role", "id=ann&scope=billing&role=deployer")
+            .expect(200, "is now deployer of billing");
+        administrator.get("/ui/do/user-remove?id=ann").expect(200, "All access to the cluster");
+        form.post("/ui/do/user-remove", "id=ann&scope=*")
+            .expect(200, "ann has lost all access to the cluster");
+        for tenant in ["default", "billing"] {
+            ann.get(&format!("/ui/t/{tenant}/apps")).expect(401, "Log in");
+        }
+        administrator.get("/ui/tenants?period=30d").expect(200, "GB-hours");
+        administrator.get("/ui/audit?q=removed+ann").expect(200, "Removed access of ann");
     });
 }
 
@@ -91,7 +151,7 @@ fn creates_a_tenant_and_invites_a_viewer(browser: &Browser) -> String {
     confirm(browser, "is not shown again");
     let command = browser.text_of("dialog .command code");
     browser.click("dialog [data-close]");
-    command.rsplit(' ').next().unwrap().to_owned()
+    command.rsplit('=').next().unwrap().to_owned()
 }
 
 fn a_viewer_sees_only_its_tenant(stage: &Stage, session: &Curl) {

@@ -326,8 +326,16 @@ impl Change {
     pub fn of_access(&self) -> Vec<String> {
         let Self { before, after } = self;
         let tokens = keys(differing(&before.tokens, &after.tokens));
-        let revoked = tokens.iter().filter(|id| !after.tokens.contains_key(*id));
-        let mut effects: Vec<String> = revoked.map(|id| format!("Token {id} is revoked.")).collect();
+        let mut effects = Vec::new();
+        for id in tokens.iter().filter(|id| !after.tokens.contains_key(*id)) {
+            let Some(token) = before.tokens.get(id) else { continue };
+            let kind = match &token.trust {
+                Some(_) => "CI trust".to_owned(),
+                None if token.is_invitation() => "invitation".to_owned(),
+                None => format!("{} token", token.kind.as_str()),
+            };
+            effects.push(format!("The {kind} {id}, which {} created, is revoked.", token.created_by));
+        }
 
         for (name, _) in before.settings_under(tenant::PREFIX) {
             if after.setting(&format!("{}{name}", tenant::PREFIX)).is_none() {

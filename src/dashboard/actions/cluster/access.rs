@@ -1,19 +1,22 @@
-//! Invitations, roles, tokens and SSH keys.
+//! Invitations, trusts of CI jobs, tokens and SSH keys. `users.rs` changes the roles of those who have joined.
 
 use crate::actions::{Action, Declared, Form, Outcome, announce, call, optional_number, words};
 use crate::identity::Right::{AppDeployer, Owner};
-use crate::identity::role_name;
+use crate::identity::{self, role_name};
+use crate::sign_in::copyable;
 use crate::widgets::{self, quote};
 use maud::{Html, html};
+use nodectl_model::cluster::addresses::first_and_public;
 use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use tonic::Status;
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new("invite", Owner, invite).without_dry_run(),
-    Action::new("user-role", Owner, change_role),
-    Action::new("user-remove", Owner, remove_user).destructive(),
-    Action::new("token-revoke", Owner, revoke_token).destructive(),
+    Action::new("trust-add", Owner, add_trust).without_dry_run(),
+    Action::reading("token-revoke", Owner, |form| Box::pin(revoke_token(form))).destructive(),
     Action::new("key-add", AppDeployer, add_key).without_dry_run(),
     Action::new("key-remove", Owner, remove_key).destructive(),
 ];
@@ -23,135 +26,151 @@ const SECONDS_PER_DAY: u64 = 86_400;
 
 /// Creates a single-use token, and shows it once.
 fn invite(form: &mut Form) -> Declared {
-    let context = form.context();
-    let tenant = context.identity().tenant.clone();
+    let tenant = form.context().identity().tenant.clone();
     form.name("Invite", &format!("a user to {tenant}"), "tenant invite");
     form.argument(&tenant);
 
-    let role = role_field(form, "Role", "deployer")?;
-    form.option("--role", role_name(role));
-    let app = form.input("app", "Limit to one app").hint("all apps").option("--app");
-    let mut more_grants = Vec::new();
-    for app in words(&form.input("deploys", "Also a deployer of").hint("apps, separated by spaces").value()) {
-        form.option("--grant", &format!("deployer:{app}"));
-        more_grants.push(v1::Grant {
-            tenant: String::new(),
-            role: TenantRole::Deployer.into(),
-            app: Some(app),
-        });
-    }
+    let grants = grant_fields(form, "The invited user becomes");
     let days = form.input("days", "Days until the role ends").hint("no limit").value();
     let days = optional_number::<std::num::NonZeroU32>("the days", &days)?;
     form.option("--login-expires", &days.map(|days| format!("{days}d")).unwrap_or_default());
 
-    let is_unknown = !app.is_empty() && context.app(&app).is_none();
-    let warning = is_unknown.then(|| format!("warning: {tenant} has no app {app} yet"));
+    let mut grants = grants.into_iter();
     let request = v1::CreateTokenRequest {
         kind: v1::TokenKind::Operator.into(),
         login_lifetime_s: days.map(|days| u64::from(days.get()) * SECONDS_PER_DAY),
         uses: Some(1),
-        more_grants,
-        grant: Some(v1::Grant { tenant, role: role.into(), app: Some(app).filter(|app| !app.is_empty()) }),
+        grant: grants.next().map(|grant| v1::Grant { tenant, ..grant }),
+        more_grants: grants.collect(),
         ..Default::default()
     };
-    Ok(call(rpc::tokens::CREATE, request, move |reply| {
-        let address = reply.addresses.first().map_or("ADDRESS", String::as_str);
-        let body = invitation(&reply.link, address, &reply.token);
-        Outcome::report("Invitation", body).with_remarks(&context, warning.as_slice(), "")
+    Ok(call(rpc::tokens::CREATE, request, |reply| Outcome::report("Invitation", invitation(&reply))))
+}
+
+/// The roles of a new invitation or trust, without their tenant. The summary names them after `lead`.
+fn grant_fields(form: &mut Form, lead: &str) -> Vec<v1::Grant> {
+    let context = form.context();
+    let tenant = &context.identity().tenant;
+    let choices = [
+        ("viewer", "Viewer: reads status, logs and events"),
+        ("deployer", "Deployer: also deploys and operates apps"),
+        ("owner", "Owner: also manages users"),
+        ("none", "None: only the apps below"),
+    ];
+    let name = form.input("role", &format!("Role in all of {tenant}")).choices(&choices).value();
+    let role = ROLES.into_iter().find(|role| role_name(*role) == name);
+
+    let grant = |role: TenantRole, app| v1::Grant { tenant: String::new(), role: role.into(), app };
+    let mut grants = Vec::from_iter(role.map(|role| grant(role, None)));
+    form.option("--role", role.map_or("", role_name));
+
+    for (app_role, field, label) in [
+        (TenantRole::Viewer, "views", "Viewer of these apps"),
+        (TenantRole::Deployer, "deploys", "Deployer of these apps"),
+    ] {
+        if role.is_some_and(|role| role >= app_role) {
+            continue;
+        }
+        let known = context.apps().iter().map(crate::states::app_name);
+        for app in words(&form.input(field, label).hint("names, separated by spaces").suggest(known).value())
+        {
+            form.option("--grant", &format!("{}:{app}", role_name(app_role)));
+            if context.app(&app).is_none() {
+                form.warn(format!("{tenant} has no app {app} yet. Check the name."));
+            }
+            grants.push(grant(app_role, Some(app)));
+        }
+    }
+
+    if grants.is_empty() {
+        form.object("choose a role, or name an app".to_owned());
+    } else {
+        let named: Vec<v1::Grant> =
+            grants.iter().map(|it| v1::Grant { tenant: tenant.clone(), ..it.clone() }).collect();
+        form.summary(format!("{lead} {}.", identity::describe(&named)));
+    }
+    grants
+}
+
+fn invitation(reply: &v1::CreateTokenReply) -> Html {
+    let roles = reply.record.as_ref().map(identity::token_roles).unwrap_or_default();
+    let address = first_and_public(&reply.addresses).unwrap_or_else(|| "ADDRESS".to_owned());
+    let is_server_link = reply.link.split('/').nth(2).is_some_and(|host| host.parse::<SocketAddr>().is_ok());
+    html! {
+        p { "Whoever accepts it becomes " b { (roles) } ". It works once, for 24 hours, and is not shown again." }
+        @if !reply.link.is_empty() { (copyable(&reply.link)) }
+        @if is_server_link {
+            p class="dim" { "The browser will warn of the server's certificate, because the dashboard has no host name yet." }
+        }
+        details open[reply.link.is_empty()] {
+            summary { "For a terminal" }
+            (widgets::verbatim_command(&format!("nodectl login {} --token {}", quote(&address), reply.token)))
+            p class="dim" { "A user who is logged in already runs " code { "nodectl tenant join TOKEN" } "." }
+        }
+    }
+}
+
+fn add_trust(form: &mut Form) -> Declared {
+    form.name("Trust", "CI jobs", "user trust add");
+    let system = form
+        .input("system", "CI system")
+        .choices(&[("github", "GitHub Actions"), ("gitlab", "GitLab CI")])
+        .value();
+    let is_gitlab = system == "gitlab";
+    let (id_claim, id_label, branch_claim) = match is_gitlab {
+        true => ("project_id", "Project ID", "ref_path"),
+        false => ("repository_id", "Repository ID", "ref"),
+    };
+
+    let url =
+        form.input("url", "The issuer's URL, if you run it yourself").hint(&format!("{system}.com")).value();
+    let mut ca_pem = String::new();
+    if !url.is_empty() {
+        ca_pem = form.input("ca", "Its CA, if that is private").hint("PEM").lines(2).value();
+    }
+    let issuer = if url.is_empty() { system } else { url };
+    form.option("--issuer", &issuer);
+    form.option("--ca", if ca_pem.is_empty() { "" } else { "ca.pem" });
+
+    let id = form.input("repository", id_label).hint("a number, such as 123456").required().value();
+    let branch = form.input("branch", "Branch").hint("any").value();
+    let environment = form.input("environment", "Environment").hint("any").value();
+    let is_whole_ref = branch.is_empty() || branch.starts_with("refs/");
+    let reference = if is_whole_ref { branch } else { format!("refs/heads/{branch}") };
+
+    let mut claims = BTreeMap::new();
+    for (name, value) in [(id_claim, id), (branch_claim, reference), ("environment", environment)] {
+        if !value.is_empty() {
+            form.option("--claim", &format!("{name}={value}"));
+            claims.insert(name.to_owned(), value);
+        }
+    }
+
+    let grants = grant_fields(form, "These jobs can log in for an hour at a time, as");
+    let has_scope = claims.keys().any(|name| name != id_claim);
+    if !has_scope && grants.iter().any(|grant| grant.role() > TenantRole::Viewer) {
+        form.object("jobs that may deploy need a branch or an environment".to_owned());
+    }
+
+    let request = v1::AddTrustRequest { issuer, claims, ca_pem, grants, ..Default::default() };
+    Ok(call(rpc::tokens::ADD_TRUST, request, move |reply| {
+        Outcome::report("Trusted CI jobs", trust_steps(reply.trust.unwrap_or_default(), is_gitlab))
     }))
 }
 
-fn invitation(link: &str, address: &str, token: &str) -> Html {
-    html! {
-        @if link.is_empty() {
-            p { "Send this command to the user. It works once, for 24 hours, and is not shown again." }
-            p class="dim" {
-                "A user without nodectl enters its token on this server's page " code { "/ui/invite" } ". For links, "
-                "an administrator runs " code { "nodectl ingress set --dashboard-host HOST" } "."
-            }
-        } @else {
-            p { "Send this link to the user. It works once, for 24 hours, and is not shown again." }
-            (crate::sign_in::copyable(link))
-            p { "Or, for a terminal instead of a browser:" }
-        }
-        (widgets::verbatim_command(&format!("nodectl login {} --token {token}", quote(address))))
-        p class="dim" { "A user who is logged in already runs " code { "nodectl tenant join TOKEN" } "." }
-    }
-}
-
-fn change_role(form: &mut Form) -> Declared {
-    let context = form.context();
-    let (name, mut user) = user_fields(form, "Change", "user set");
-    form.title = format!("Change the role of {name}");
-    let role = role_field(form, "Role", context.field("role"))?;
-    form.argument(role_name(role));
-    let field = form.input("apps", "For this app; another name adds a role").hint("all apps");
-    let app = field.initial(context.field("only")).option("--app");
-    let is_tenant_role = form.flag("--tenant-role", app.is_empty());
-    departure_fields(form, &mut user);
-
-    let message = format!("{name} now has the role {}.", role_name(role));
-    let request = v1::SetRoleRequest {
-        tenant: user.tenant,
-        user: user.user,
-        role: role.into(),
-        force: user.force,
-        keep_tokens: user.keep_tokens,
-        app,
-        is_tenant_role,
+fn trust_steps(view: v1::TokenView, is_gitlab: bool) -> Html {
+    let token = view.token.unwrap_or_default();
+    let audience = token.trust.as_ref().map_or("", |trust| trust.audience.as_str());
+    let setting = match is_gitlab {
+        true => format!("id_tokens: {{ NODECTL_ID_TOKEN: {{ aud: {audience} }} }}"),
+        false => "permissions: { contents: read, id-token: write }".to_owned(),
     };
-    Ok(call(rpc::tenants::SET_ROLE, request, |reply| with_departure(message, reply.departure)))
-}
-
-fn remove_user(form: &mut Form) -> Declared {
-    let (name, mut request) = user_fields(form, "Remove", "user rm");
-    let app = form.parameter("only");
-    let has_others = form.context().is_checked("has_others");
-    if form.checkbox("one_role", "Only this role, and keep the user's others", has_others) {
-        form.option("--app", &app);
-        request.is_tenant_role = form.flag("--tenant-role", app.is_empty());
-        request.app = app;
+    html! {
+        p { "The jobs log in as " b { (identity::token_roles(&token)) } ". Add this line to each job:" }
+        (copyable(&setting))
+        p { "And make this its first command. It holds no secret." }
+        (copyable(&view.login_command))
     }
-    departure_fields(form, &mut request);
-    let is_one_role = request.is_tenant_role || !request.app.is_empty();
-    let message = format!("Removed {}{name}.", if is_one_role { "that role of " } else { "" });
-    Ok(call(rpc::tenants::REMOVE_USER, request, |reply| with_departure(message, reply.departure)))
-}
-
-/// The user's name, and a request for that user.
-fn user_fields(form: &mut Form, verb: &str, subcommand: &str) -> (String, v1::RemoveUserRequest) {
-    let name = form.parameter("name");
-    let tenant = form.parameter("tenant");
-    let in_tenant = if tenant.is_empty() { String::new() } else { format!("--tenant {} ", quote(&tenant)) };
-    let user = form.subject(verb, "id", &format!("{in_tenant}{subcommand}"));
-    form.title = format!("{verb} {name}");
-    (name, v1::RemoveUserRequest { tenant, user, ..Default::default() })
-}
-
-/// The fields that a removal and a change of role share.
-fn departure_fields(form: &mut Form, request: &mut v1::RemoveUserRequest) {
-    let field =
-        form.input("keep_tokens", "An owner's tokens to take over").hint("none; IDs, separated by spaces");
-    request.keep_tokens = field.options("--keep-token");
-    request.force = lose_last_owner(form);
-}
-
-fn lose_last_owner(form: &mut Form) -> bool {
-    form.consent("--force", "Even if the tenant loses its last owner")
-}
-
-fn with_departure(message: String, departure: Option<v1::UserDeparture>) -> Outcome {
-    let departure = departure.unwrap_or_default();
-    let lists = [
-        ("Revoked tokens and invitations", departure.revoked_tokens),
-        ("Ended logins", departure.ended_logins),
-        ("Invited users who stay", departure.invited_users),
-        ("Tokens taken over", departure.kept_tokens),
-    ];
-    let filled = lists.into_iter().filter(|(_, names)| !names.is_empty());
-    Outcome::Done(
-        filled.fold(message, |text, (heading, names)| format!("{text}\n{heading}: {}", names.join(", "))),
-    )
 }
 
 pub(super) fn role_field(form: &mut Form, label: &str, initial: &str) -> Result<TenantRole, Status> {
@@ -160,10 +179,29 @@ pub(super) fn role_field(form: &mut Form, label: &str, initial: &str) -> Result<
     known.ok_or_else(|| Status::invalid_argument("the role must be viewer, deployer or owner"))
 }
 
-fn revoke_token(form: &mut Form) -> Declared {
-    let id = form.subject("Revoke token", "id", "user token rm");
+pub(super) fn lose_last_owner(form: &mut Form) -> bool {
+    form.consent("--force", "Even if the tenant loses its last owner")
+}
+
+async fn revoke_token(form: &mut Form) -> Declared {
+    let id = form.subject("Revoke", "id", "user token rm");
+    let views = form.context().read(rpc::tokens::LIST, v1::ListTokensRequest::default()).await?.tokens;
+
+    let mut purpose = "token";
+    for view in &views {
+        let Some(token) = view.token.as_ref().filter(|token| token.id == id) else { continue };
+        purpose = identity::token_purpose(token);
+        let ending = match view.operators.len() {
+            0 => String::new(),
+            logins => format!(", and takes its roles from {}", widgets::plural(logins, "login")),
+        };
+        let roles = identity::token_roles(token);
+        form.summary(format!("Revokes the {purpose} that {} created ({roles}){ending}.", token.created_by));
+    }
+    form.title = format!("Revoke the {purpose}");
+
     let request = v1::RevokeTokenRequest { id, force: lose_last_owner(form) };
-    Ok(announce(rpc::tokens::REVOKE, request, "Revoked the token.".to_owned()))
+    Ok(announce(rpc::tokens::REVOKE, request, format!("Revoked the {purpose}.")))
 }
 
 fn add_key(form: &mut Form) -> Declared {
@@ -177,6 +215,8 @@ fn add_key(form: &mut Form) -> Declared {
         app.clear();
     }
     form.option("-a", &app);
+    let reach = if app.is_empty() { "every app that you may deploy" } else { app.as_str() };
+    form.summary(format!("Whoever has the private key can push to {reach}."));
     let request = v1::AddSshKeysRequest { public_keys, app, ..Default::default() };
     Ok(announce(rpc::ssh_keys::ADD, request, "Added the key.".to_owned()))
 }

@@ -4,6 +4,7 @@ mod access;
 mod alerts;
 mod operations;
 mod tenants;
+mod users;
 
 pub(super) const TABLES: &[&[super::Action]] =
-    &[access::ACTIONS, alerts::ACTIONS, operations::ACTIONS, tenants::ACTIONS];
+    &[access::ACTIONS, alerts::ACTIONS, operations::ACTIONS, tenants::ACTIONS, users::ACTIONS];
