@@ -61,6 +61,10 @@ pub(super) fn has_volumes(status: &v1::AppStatus) -> bool {
     mounts.any(|mount| matches!(mount.source, Some(v1::mount::Source::Volume(_))))
 }
 
+pub(super) fn is_postgres(status: &v1::AppStatus) -> bool {
+    status.is_database && status.processes.iter().any(|it| it.process == "postgres")
+}
+
 pub(super) fn is_private(status: &v1::AppStatus) -> bool {
     spec(status).and_then(|spec| spec.network.as_ref()).is_some_and(|network| network.is_private)
 }

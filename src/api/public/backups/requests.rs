@@ -29,6 +29,8 @@ use std::time::Duration;
 
 /// Bounds the retries after losing a race with another request.
 pub(super) const ATTEMPTS: u32 = 16;
+/// A summary counts more volumes than these.
+const NAMED_MAX: usize = 4;
 /// Well below a client's timeout.
 const CATALOGUE_WAIT: Duration = Duration::from_secs(10);
 
@@ -157,6 +159,13 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
     if subjects.is_empty() {
         return Err(Fault::Conflict("there is nothing to back up: see `nodectl backups show`".into()));
     }
+
+    let volumes: Vec<&VolumeKey> = subjects.iter().filter_map(Subject::volume).collect();
+    forecast::set_summary(match volumes.len() {
+        0 => "Backs up the cluster's apps, secrets and images.".to_owned(),
+        1..=NAMED_MAX => format!("Backs up {}.", listed(volumes.into_iter()).unwrap_or_default()),
+        count => format!("Backs up {count} volumes."),
+    });
 
     // A restored cluster needs the app and the secrets that go with the data.
     let is_outdated = state.repository(&store, &Subject::Cluster).fingerprint != state.recovery_fingerprint();

@@ -1,6 +1,6 @@
 //! The maintenance of nodes, and the control of stored operations.
 
-use crate::actions::{Action, Declared, Form, Outcome, Work, announce, call, operate};
+use crate::actions::{Action, Declared, Form, Outcome, Work, announce, call, consents, operate};
 use crate::identity::Right::{Administrator, Deployer};
 use crate::sign_in::copyable;
 use crate::widgets;
@@ -20,12 +20,15 @@ pub(super) const ACTIONS: &[Action] = &[
     Action::new("operation-resume", Deployer, resume),
 ];
 
+const ROLES: [(&str, &str); 2] =
+    [("worker", "Worker: only runs apps"), ("server", "Server: also keeps the cluster's state")];
+
 fn add_node(form: &mut Form) -> Declared {
     form.name("Create a token", "for a new node", "user token add");
     form.title = "Add a node".to_owned();
-    let kind = form.input("kind", "Role").among(&["worker", "server"]).option("--kind");
+    let kind = form.input("kind", "Role").choices(&ROLES).option("--kind");
     form.option("--uses", "1");
-    form.note("A worker only runs apps. A server also keeps the cluster's state; three of them survive the loss of one.");
+    form.summary("Gives you the command with which one machine joins the cluster.");
 
     let kind = if kind == "server" { v1::TokenKind::Server } else { v1::TokenKind::Worker };
     let request = v1::CreateTokenRequest { kind: kind.into(), uses: Some(1), ..Default::default() };
@@ -48,6 +51,7 @@ fn add_node(form: &mut Form) -> Declared {
 fn cordon(form: &mut Form) -> Declared {
     let node = form.subject("Stop new instances", "node", "node cordon");
     form.title = format!("Stop new instances on {node}");
+    form.undo("uncordon", &[("node", &node)]);
     Ok(set_mode(&node, true, None, format!("{node} gets no new instances.")))
 }
 
@@ -59,6 +63,7 @@ fn uncordon(form: &mut Form) -> Declared {
 
 fn drain(form: &mut Form) -> Declared {
     let node = form.subject("Drain", "node", "node drain");
+    form.undo("uncordon", &[("node", &node)]);
     Ok(set_mode(&node, true, Some(true), format!("Draining {node}.")))
 }
 
@@ -86,8 +91,7 @@ fn leave(form: &mut Form) -> Declared {
     form.name("Remove", &node, "node leave");
     form.option("--node", &node);
     form.confirm_by_typing(&node);
-    let force = form.consent("--force", "Give up the volumes, backups and trash that cannot move");
-    let request = v1::LeaveNodeRequest { node, force, accepted_findings: Vec::new() };
+    let request = v1::LeaveNodeRequest { node, force: false, accepted_findings: consents::accepted(form) };
     Ok(operate(rpc::node_maintenance::LEAVE, request, "Started"))
 }
 
@@ -95,7 +99,9 @@ fn remove_dead_node(form: &mut Form) -> Declared {
     let node = form.subject("Remove", "node", "node rm");
     form.confirm_by_typing(&node);
     let outcome = Outcome::Moved(format!("Removed {node}."), "/ui/nodes".to_owned());
-    Ok(call(rpc::nodes::REMOVE, v1::RemoveNodeRequest { node, ..Default::default() }, |_| outcome))
+    let request =
+        v1::RemoveNodeRequest { node, accepted_findings: consents::accepted(form), ..Default::default() };
+    Ok(call(rpc::nodes::REMOVE, request, |_| outcome))
 }
 
 fn undo(form: &mut Form) -> Declared {

@@ -21,27 +21,13 @@ async fn set(form: &mut Form) -> Declared {
     let is_new = store.url.is_empty() || store.url == built_in::URL;
     let retention =
         if is_new { String::new() } else { format_period(Duration::from_millis(store.retention_ms)) };
-    let kept = if is_new { "" } else { "unchanged" };
-    let given = |text: String| Some(text).filter(|text| !text.is_empty());
 
-    let field = form.input("url", "A bucket, a directory that every node has mounted, or built-in");
-    let url = field.initial(&store.url).hint("s3://BUCKET/PREFIX").required().option("--store");
+    let field = form.input("url", "s3://BUCKET/PREFIX, a directory that every node has mounted, or built-in");
+    let url = field.initial(&store.url).required().option("--store");
     let mut request = v1::SetBackupStoreRequest { url, ..Default::default() };
-    if !form.is_posted || request.url.starts_with("s3:") {
-        request.endpoint = Some(
-            form.input("endpoint", "Endpoint").initial(&store.endpoint).hint("AWS").option("--endpoint"),
-        );
-        request.region =
-            Some(form.input("region", "Region").initial(&store.region).hint("us-east-1").option("--region"));
+    if request.url.starts_with("s3:") {
+        declare_bucket(form, &store, &mut request);
     }
-    request.access_key_id = form.input("access_key_id", "Access key ID").hint(kept).value();
-    request.secret_access_key =
-        form.input("secret_access_key", "Secret access key").hint(kept).secret().value();
-    form.option("--credentials", if request.access_key_id.is_empty() { "" } else { "credentials" });
-    request.uses_machine_role = form.consent("--machine-role", "Use the role of each node's machine");
-    request.ca_pem =
-        given(form.input("ca", "The endpoint's private CA, in PEM format").hint(kept).lines(2).value());
-    form.option("--ca", if request.ca_pem.is_some() { "ca.pem" } else { "" });
     request.schedule =
         given(form.input("schedule", "Schedule").initial(&store.schedule).hint("daily").option("--schedule"));
     request.retention = given(
@@ -63,4 +49,35 @@ async fn set(form: &mut Form) -> Declared {
         };
         Outcome::report("Backups are on", body)
     }))
+}
+
+/// The fields of an S3 store. `present` is the cluster's store, whose keys and CA stay unless new ones are entered.
+fn declare_bucket(form: &mut Form, present: &v1::BackupStoreView, request: &mut v1::SetBackupStoreRequest) {
+    let kept = if present.url.starts_with("s3:") { "unchanged" } else { "" };
+    let endpoint =
+        form.input("endpoint", "Endpoint").initial(&present.endpoint).hint("AWS").option("--endpoint");
+    let region = form.input("region", "Region").initial(&present.region).hint("us-east-1").option("--region");
+
+    let label = "Use the role of each node's machine instead of keys";
+    request.uses_machine_role = form.checkbox("machine_role", label, present.uses_machine_role);
+    form.tie("--machine-role", "tick", label);
+    if !form.flag("--machine-role", request.uses_machine_role) {
+        request.access_key_id = form.input("access_key_id", "Access key ID").hint(kept).value();
+        request.secret_access_key =
+            form.input("secret_access_key", "Secret access key").hint(kept).secret().value();
+        form.option("--credentials", if request.access_key_id.is_empty() { "" } else { "credentials" });
+    }
+    if !endpoint.is_empty() && !endpoint.starts_with("http:") {
+        let hint = if present.has_ca { "unchanged" } else { "none" };
+        request.ca_pem =
+            given(form.input("ca", "The endpoint's private CA, in PEM format").hint(hint).lines(2).value());
+        form.option("--ca", if request.ca_pem.is_some() { "ca.pem" } else { "" });
+    }
+
+    request.endpoint = Some(endpoint);
+    request.region = Some(region);
+}
+
+fn given(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
 }

@@ -1,7 +1,7 @@
 //! Creates, attaches, copies, upgrades and removes managed databases.
 
 use crate::actions::{
-    Action, Declared, Form, Outcome, Work, announce, call, number, operate, optional_number,
+    Action, Declared, Form, Outcome, Work, announce, call, number, operate, optional_number, respond,
 };
 use crate::identity::Right::{AppDeployer, Deployer};
 use crate::pages::restorable;
@@ -30,11 +30,16 @@ fn create(form: &mut Form) -> Declared {
     let name = form.input("name", "Name").hint("main").required().argument();
     let memory = form.input("memory", "Memory").hint("such as 1GB").option("--memory");
     let members = form
-        .input("members", "Members; 3 fail over")
-        .hint("automatic")
-        .among(&["", "1", "3"])
+        .input("members", "Copies")
+        .choices(&[
+            ("", "3 if the cluster has three nodes, or else 1"),
+            ("1", "1"),
+            ("3", "3, which fail over"),
+        ])
         .option("--members");
     let image = form.input("image", "Image").hint("the official one").option("--image");
+    let kind = if engine == "valkey" { "Valkey" } else { "Postgres" };
+    form.summary(format!("Creates an empty {kind} database, which you then attach to apps."));
     let label = "Start on the undeleted volumes of the removed database of this name";
     let reuse_volumes = form.consent("--reuse-volumes", label);
 
@@ -59,20 +64,33 @@ fn moved(message: String, database: &str) -> Outcome {
 
 async fn attach(form: &mut Form) -> Declared {
     let context = form.context();
-    let name = if context.field("name").is_empty() {
-        let names: Vec<String> = context.databases("").await?.into_iter().map(|it| it.name).collect();
+    let databases = context.databases("").await?;
+    let server = if context.field("name").is_empty() {
+        let names: Vec<&str> = databases.iter().map(|it| it.name.as_str()).collect();
         form.input("name", "Database").among(&names).value()
     } else {
         form.parameter("name")
     };
-    form.name("Attach", if context.field("name").is_empty() { "a database" } else { &name }, "db attach");
-    form.argument(&name);
+    form.name("Attach", if context.field("name").is_empty() { "a database" } else { &server }, "db attach");
 
     let apps = context.apps().iter().filter(|status| !status.is_database).map(states::app_name);
     let app = match context.field("app") {
         "" => form.input("app", "App, which need not be deployed yet").suggest(apps).required().option("-a"),
         _ => form.app(),
     };
+
+    let is_postgres = databases.iter().any(|it| it.name == server && it.engine == "postgres");
+    let mut own = String::new();
+    if is_postgres {
+        own = form
+            .input("own", "A database of its own on this server")
+            .hint("none: it shares the main one")
+            .value();
+    }
+    let name = if own.is_empty() { server } else { format!("{server}/{own}") };
+    form.argument(&name);
+
+    let has_database = databases.iter().flat_map(|it| &it.attachments).any(|it| it.app == app);
     let request = v1::AttachDatabaseRequest {
         name: name.clone(),
         app: app.clone(),
@@ -80,7 +98,7 @@ async fn attach(form: &mut Form) -> Declared {
             .input("variable", "Variable")
             .hint("DATABASE_URL, or REDIS_URL for Valkey")
             .option("--as"),
-        replace: form.switch("--replace", "Detach the database that has this variable now"),
+        replace: form.switch_if(has_database, "--replace", "Detach the database that has this variable now"),
         roll: form.roll(),
         ..Default::default()
     };
@@ -105,6 +123,7 @@ fn detach(form: &mut Form) -> Declared {
 /// Listing a database's backups first uploads its newest WAL.
 fn back_up(form: &mut Form) -> Declared {
     let name = form.subject("Back up", "name", "db backups");
+    form.summary(format!("Uploads the newest commits of {name} to the backup store."));
     let request = v1::ListDatabaseArchivesRequest { name: name.clone(), ..Default::default() };
     Ok(call(rpc::database_archives::LIST, request, move |archives| {
         Outcome::Done(match archives.windows.last() {
@@ -118,11 +137,32 @@ fn back_up(form: &mut Form) -> Declared {
 }
 
 fn fork(form: &mut Form) -> Declared {
+    let context = form.context();
     let name = form.subject("Fork", "name", "db fork");
     let new_name = form.input("new", "New database").initial(&format!("{name}-copy")).required().argument();
-    let outcome = moved(format!("Forking {name} into {new_name}."), &new_name);
-    let request = v1::CopyDatabaseRequest { name, new_name, ..Default::default() };
-    Ok(call(rpc::database_archives::FORK, request, |_| outcome))
+    form.summary(format!("Copies the present data of {name} into a new database."));
+
+    let mut mask = None;
+    if form.checkbox("is_masked", "Mask personal data in the copy", false) {
+        let field = form.input("mask", "SQL that runs first, in a temporary copy");
+        mask =
+            Some(field.hint("UPDATE users SET email = id || '@example.com';").lines(4).required().verbatim());
+        form.option("--mask", "mask.sql");
+    }
+
+    let request = v1::CopyDatabaseRequest { name, new_name, mask, ..Default::default() };
+    Ok(Work::Steps(Box::pin(async move {
+        let v1::CopyDatabaseRequest { name, new_name, mask, .. } = request.clone();
+        if let Some(mask) = mask {
+            // A server that knows no masks would copy everything.
+            let check =
+                v1::SetDatabaseMaskRequest { name: name.clone(), mask, dry_run: true, ..Default::default() };
+            context.client.write(rpc::database_archives::SET_MASK, check).await?;
+        }
+        let reply = context.client.write(rpc::database_archives::FORK, request).await?;
+        let outcome = moved(format!("Forking {name} into {new_name}."), &new_name);
+        Ok(respond(&context, outcome.with_remarks(&context, &reply.notes, "")))
+    })))
 }
 
 async fn restore(form: &mut Form) -> Declared {
@@ -163,14 +203,7 @@ async fn restore(form: &mut Form) -> Declared {
         ..Default::default()
     };
 
-    let initial = if context.is_database(&name) { format!("{name}-restored") } else { String::new() };
-    let field =
-        form.input("new", "New database").initial(&initial).hint("the same name, if that was removed");
-    let new_name = Some(field.value()).filter(|new| !new.is_empty()).unwrap_or_else(|| name.clone());
-
-    let mut choices = vec![""];
-    choices.extend(context.apps().iter().filter(|status| status.is_database).map(states::app_name));
-    let replaced = form.input("replace", "Or replace the data of").hint("none").among(&choices).value();
+    let replaced = declare_target(form, &name);
     if form.flag("--keep-name", !replaced.is_empty()) {
         let new_name = if replaced == name { String::new() } else { replaced };
         form.option("--name", &new_name);
@@ -178,6 +211,9 @@ async fn restore(form: &mut Form) -> Declared {
         return Ok(operate(rpc::database_admin::RESTORE, request, "Started"));
     }
 
+    // A removed database can have its name back.
+    let initial = if context.is_database(&name) { format!("{name}-restored") } else { name.clone() };
+    let new_name = form.input("new", "New database").initial(&initial).required().value();
     form.option("--name", &new_name);
     form.tie("--name", "change", "New database");
     let request = v1::CopyDatabaseRequest { new_name: new_name.clone(), ..request };
@@ -187,6 +223,24 @@ async fn restore(form: &mut Form) -> Declared {
             &new_name,
         )
     }))
+}
+
+/// Returns the database whose data the backups of `source` replace, or nothing for a new one.
+fn declare_target(form: &mut Form, source: &str) -> String {
+    let context = form.context();
+    let mut choices = vec![(String::new(), "A new database".to_owned())];
+    for name in context.apps().iter().filter(|status| states::is_postgres(status)).map(states::app_name) {
+        choices.push((name.to_owned(), format!("{name}, in place of its present data")));
+    }
+
+    // The link of a `db restore --keep-name` names it as `new`.
+    let initial = match context.field("new") {
+        _ if !context.is_checked("keep_name") => "",
+        "" => source,
+        other => other,
+    };
+    form.tie("--keep-name", "change", "Restore into");
+    form.input("replace", "Restore into").choices(&choices).initial(initial).value()
 }
 
 fn upgrade(form: &mut Form) -> Declared {

@@ -6,7 +6,7 @@ use crate::widgets::plural;
 use nodectl_proto::{rpc, v1};
 
 pub(super) const ACTIONS: &[Action] = &[
-    Action::new("backup-run", AppDeployer, back_up).without_dry_run(),
+    Action::new("backup-run", AppDeployer, back_up),
     Action::new("backup-verify", AppDeployer, verify).without_dry_run(),
     Action::new("drill", AppDeployer, drill).without_dry_run(),
     Action::new("restore", AppDeployer, restore).destructive(),
@@ -21,6 +21,7 @@ fn back_up(form: &mut Form) -> Declared {
 }
 
 fn verify(form: &mut Form) -> Declared {
+    form.summary("Reads the backups from the store, and marks those that are damaged.");
     Ok(call(rpc::backups::VERIFY, selection(form, "Verify", "backups verify"), queued))
 }
 
@@ -33,15 +34,17 @@ fn selection(form: &mut Form, verb: &str, subcommand: &str) -> v1::BackupSelecti
 }
 
 fn queued(reply: v1::BackupOperations) -> Outcome {
-    Outcome::Done(format!(
-        "Queued {}. This page shows the progress.",
-        plural(reply.operations.len(), "operation")
-    ))
+    Outcome::Done(match reply.operations.as_slice() {
+        [only] => format!("Started to {}. This page shows the progress.", only.summary),
+        several => format!("Started {}. This page shows the progress.", plural(several.len(), "operation")),
+    })
 }
 
 fn drill(form: &mut Form) -> Declared {
     let target = form.subject("Drill", "volume", "backups drill");
-    form.note("A drill starts a scratch instance without a network on the newest backups, and tests it.");
+    form.summary(format!(
+        "Tests whether {target} starts from its newest backups, in a scratch instance without a network."
+    ));
     Ok(call(rpc::drills::RUN, v1::DrillRequest { target, ..Default::default() }, |reply| {
         let passed = reply.drills.iter().filter(|drill| drill.result == "passed").count();
         Outcome::Done(format!("{passed} of {} passed.", plural(reply.drills.len(), "drill")))
@@ -78,6 +81,7 @@ fn restore_lost(form: &mut Form) -> Declared {
 
 fn remove(form: &mut Form) -> Declared {
     let volume = form.subject("Delete", "volume", "volume rm");
+    form.undo("undelete", &[("volume", &volume)]);
     let message = format!("Deleted {volume}.");
     Ok(change(rpc::volumes::REMOVE, v1::VolumeRequest { volume, ..Default::default() }, message))
 }
@@ -101,7 +105,7 @@ fn undelete(form: &mut Form) -> Declared {
     let request = v1::UndeleteVolumeRequest {
         volume,
         id: optional_number("the ID", &id)?,
-        replace: form.consent("--replace", "Move the newer volume of this name to the trash"),
+        replace: form.consent("--replace", "Move the present data of this volume to the trash"),
         ..Default::default()
     };
     Ok(change(rpc::volume_lifecycle::UNDELETE, request, message))

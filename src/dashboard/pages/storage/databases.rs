@@ -68,6 +68,8 @@ pub(in crate::pages) async fn render(context: &Context, name: &str) -> Page {
         span { (status.engine) " " (status.version) }
         span { (Bytes(status.memory_bytes).to_string()) }
         code { (status.host) ":" (status.port) }
+        @if status.masks_refreshes { span { "refreshes are masked" } }
+        @if status.masks_previews { span { "previews get masked copies" } }
     };
     let (path, named) = (format!("apps/{name}"), [("name", name)]);
     let may_change = status.may_change && status.state != "removing";
@@ -257,7 +259,7 @@ fn attachments(context: &Context, databases: &[v1::DatabaseStatus], app: &str) -
             @else if context.app(&it.app).is_some() { (link("apps", &it.app)) }
             @else { (it.app) span class="dim" { " (not deployed yet)" } }
         }
-        td { code { (it.variable) } }
+        td { code { (it.variable) } @if !it.own_database.is_empty() { span class="dim" { " its own database " (it.own_database) } } }
         td class="end" {
             @if database.named_by.contains(&it.app) {
                 span class="dim" { "in its manifest" }

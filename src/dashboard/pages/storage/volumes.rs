@@ -154,10 +154,7 @@ fn row(
 async fn trash(context: &Context, request: v1::ListVolumesRequest, volumes: &[v1::VolumeView]) -> Html {
     let reply = context.sample(rpc::volume_lifecycle::LIST_DELETED, request).await;
     let deleted = reply.unwrap_or_default().volumes;
-    let is_of_postgres = |volume: &str| {
-        let status = context.app(app_of(volume)).filter(|status| status.is_database);
-        status.is_some_and(|status| status.processes.iter().any(|it| it.process == "postgres"))
-    };
+    let is_of_postgres = |volume: &str| context.app(app_of(volume)).is_some_and(states::is_postgres);
     let mut rows = deleted.iter().map(|it| {
         let (name, id) = (name_of(it.record.as_ref()), it.id.to_string());
         html! { tr id={ "deleted-" (name) "-" (id) } {
