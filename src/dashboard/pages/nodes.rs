@@ -2,6 +2,7 @@
 
 use super::monitoring::usage;
 use super::{Context, Page, app, overview, topology};
+use crate::actions::remedies;
 use crate::states::{self, Tone};
 use crate::widgets::{self, Bytes, badge, link, meter, plural, section};
 use maud::{Html, html};
@@ -77,7 +78,7 @@ fn stranded_volumes(context: &Context) -> Html {
     let body = html! {
         p { "Their apps stay down until you restore these volumes, or delete them under " a href="/ui/volumes" { "Volumes" } "." }
         ul class="attention" { @for it in stranded.iter().take(widgets::ROWS_MAX) {
-            li { (badge((Tone::Failed, "stranded"))) div { (widgets::prose(&it.message)) } }
+            li { (badge((Tone::Failed, "stranded"))) div { (remedies::render(context, &it.message)) } }
         } }
         (widgets::omitted(stranded.len(), widgets::ROWS_MAX))
     };

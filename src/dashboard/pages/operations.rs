@@ -1,8 +1,9 @@
 //! Stored operations: upgrades, password changes, project rollouts, moves, reboots and leaves.
 
 use super::{Context, Page};
+use crate::actions::remedies;
 use crate::states::Tone;
-use crate::widgets::{self, badge, prose, time};
+use crate::widgets::{self, badge, time};
 use maud::{Html, html};
 use nodectl_proto::{rpc, v1};
 
@@ -50,7 +51,7 @@ fn row(context: &Context, tenant: &str, operation: &v1::Operation) -> Html {
         td { (badge((tone, operation.state.as_str()))) }
         td class="wrap" {
             (operation.step)
-            @for text in details { @if !text.is_empty() { div class="dim" { (prose(text)) } } }
+            @for text in details { @if !text.is_empty() { div class="dim" { (remedies::render(context, text)) } } }
         }
         td { (time(operation.started_at_ms)) div class="dim" { (operation.started_by) } }
         td class="end" {
