@@ -2,6 +2,8 @@
 
 import signal
 
+import pages
+import recovery
 import services
 from services import HOST, shell
 
@@ -116,6 +118,7 @@ def receivers(browser):
 
     test("revoked", kind="slack", url=f"http://{HOST}:9000/revoked")
     browser.sees("403", within="dialog .error")
+    browser.sees("failing", within="#receiver-revoked")
     with services.silent(9001):
         test("silent", kind="slack", url=f"http://{HOST}:9001/hook")
         browser.sees("no response", within="dialog .error")
@@ -218,8 +221,18 @@ CLUSTERS = {
         receivers,
         valkey,
         postgres,
+        recovery.removed_project,
+        recovery.files_outside_volumes,
+        recovery.volume_of_a_stopped_app,
+        recovery.change_of_store,
+        pages.failed_secret,
+        pages.clients,
+        pages.cache_hits,
+        pages.reach,
+        pages.mistyped_repository,
+        pages.new_node,
         busy_server,
         single_sign_on,
     ],
-    "three_nodes": [drain],
+    "three_nodes": [drain, recovery.lost_node],
 }
