@@ -1,5 +1,6 @@
 """Drives the dashboard in headless Chromium, at the width of a phone."""
 
+import base64
 import json
 import subprocess
 import time
@@ -8,6 +9,8 @@ import urllib.request
 
 DRIVER = "http://127.0.0.1:9515"
 PATIENCE_SECONDS = 180
+# The keys of WebDriver for Ctrl-A.
+SELECT_ALL = "\ue009a\ue000"
 FLAGS = "--headless --no-sandbox --disable-gpu --no-first-run --disable-background-networking --no-proxy-server"
 
 
@@ -31,7 +34,8 @@ def call(path, body=None):
 
 
 class Browser:
-    def __init__(self):
+    def __init__(self, screenshots=None):
+        self.screenshots = screenshots
         subprocess.Popen(["chromedriver", "--port=9515"], stdout=subprocess.DEVNULL)
         wait_for(lambda: "ChromeDriver does not start", lambda: call("/status"))
         options = {"args": FLAGS.split(), "mobileEmulation": {"deviceMetrics": {"width": 375, "height": 800}}}
@@ -51,6 +55,16 @@ class Browser:
         script = f"const $ = (selector) => document.querySelector(selector); {script}"
         return call(f"{self.session}/execute/sync", {"script": script, "args": arguments})
 
+    def resize(self, width, height):
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 720}
+        call(f"{self.session}/goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics})
+        self.until("return innerWidth === arguments[0]", width)
+
+    def screenshot(self, name):
+        if self.screenshots:
+            reply = call(f"{self.session}/goog/cdp/execute", {"cmd": "Page.captureScreenshot", "params": {}})
+            (self.screenshots / f"{name}.png").write_bytes(base64.b64decode(reply["data"]))
+
     def text(self):
         return self.run("return document.body.innerText") or ""
 
@@ -63,6 +77,12 @@ class Browser:
 
     def click(self, selector):
         self.until("$(arguments[0]).click(); return true", selector)
+
+    def type(self, selector, keys, replaces=True):
+        """Presses real keys, unlike `fill`."""
+        self.until("return $(arguments[0]) !== null", selector)
+        (element,) = call(f"{self.session}/element", {"using": "css selector", "value": selector}).values()
+        call(f"{self.session}/element/{element}/value", {"text": (SELECT_ALL if replaces else "") + keys})
 
     def value(self, name):
         return self.run("return $(`dialog [name='${arguments[0]}']`).value", name)
@@ -84,6 +104,15 @@ class Browser:
     def dialog(self, page, action):
         self.open(page)
         self.click(f"[data-dialog*='/do/{action}']")
+
+    def open_dialog(self, target):
+        """Opens `ACTION?QUERY`, as a button on the open page would."""
+        script = """$('dialog').close(); $('#toast').replaceChildren();
+            const button = document.body.appendChild(document.createElement('button'));
+            button.dataset.dialog = `/ui/do/${arguments[0]}`; button.click(); button.remove(); return true"""
+        self.until(script, target)
+        self.until("return $('dialog').open || $('#toast').textContent")
+        assert self.run("return $('dialog').open"), self.run("return $('#toast').textContent")
 
     def act(self, page, action, /, **fields):
         self.dialog(page, action)

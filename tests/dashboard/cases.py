@@ -26,14 +26,16 @@ def typed_text(browser):
     command = "bin/server  since=2020-01-02T03:04:05Z"
     browser.dialog("apps/notes?tab=settings", "settings?app=notes&process=web")
     browser.fill("dialog form", {"key.web.command": command})
-    browser.sees(command, within="dialog [data-plan]")
+    browser.click("dialog .more > summary")
+    browser.sees(command, within="dialog [data-details]")
     browser.sees(command, within="dialog [data-cli]")
 
 
 def stale_plan(browser):
     browser.open("new?from=image")
     browser.submit("main form", image="shop:1.4", app="race", port="8080")
-    browser.sees("Creates the app race.", within="dialog")
+    browser.sees("Creates the app race from the image shop:1.4.", within="dialog")
+    browser.click("dialog .more > summary")
     browser.sees("process.web.port", within="dialog")
 
     shell("nodectl deploy --image shop:1.4 --name race --port 8080")
@@ -50,7 +52,7 @@ def forge(browser):
     assert browser.value("url") == url
 
     browser.submit(token=token)
-    browser.sees("Creates the app wiki", within="dialog")
+    browser.until("return $('dialog [data-details]').textContent.includes('Creates the app wiki')")
     browser.submit()
     shell("await one nodectl exec wiki -- cat /version")
     services.push(token, "two")

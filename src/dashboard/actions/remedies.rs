@@ -121,8 +121,14 @@ fn replace_verb(text: &mut String, verb: &str) {
     }
 }
 
-/// `None` if the command has none, or the viewer may not use it.
+/// The controls for a command, or for each step of a chain. `None` if a step has none that the viewer may use.
 fn control(context: &Context, command: &str) -> Option<Html> {
+    let steps: Vec<Html> =
+        command.split(" && ").map(|step| control_of_step(context, step)).collect::<Option<_>>()?;
+    Some(html! { @for (index, step) in steps.iter().enumerate() { @if index > 0 { ", then " } (step) } })
+}
+
+fn control_of_step(context: &Context, command: &str) -> Option<Html> {
     let link = commands::find(command)?;
     let parameters: Vec<(&str, &str)> =
         link.parameters.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();

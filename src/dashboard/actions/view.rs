@@ -144,5 +144,8 @@ fn is_prominent(finding: &Finding) -> bool {
 
 /// A reply repeats typed findings as sentences, whose commands may have got a tenant since.
 fn is_same(one: &Finding, other: &Finding) -> bool {
-    one.sentence().split('`').next() == other.sentence().split('`').next()
+    let without_commands = |finding: &Finding| {
+        String::from_iter(finding.sentence().split('`').filter(|piece| !piece.starts_with("nodectl ")))
+    };
+    without_commands(one) == without_commands(other)
 }

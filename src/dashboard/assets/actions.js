@@ -138,9 +138,7 @@ document.addEventListener("click", async ({ target }) => {
     Object.assign(document.createElement("a"), { href, download: target.dataset.download }).click();
   }
   if (!target.matches("[data-dialog]")) return;
-  const url = target.dataset.dialog;
-  target.closest("#toast")?.replaceChildren();
-  const reply = await request(url);
+  const reply = await request(target.dataset.dialog);
   if (reply.html) open(reply.html);
   else if (dialog.open && dialog.querySelector(".error")) showText(dialog.querySelector(".error"), reply.error, reply.text);
   else toast(reply.error, reply.text);

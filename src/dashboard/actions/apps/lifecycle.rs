@@ -153,7 +153,11 @@ async fn roll_back(form: &mut Form) -> Declared {
 
     let request = v1::AppRequest { app: app.clone(), ..Default::default() };
     let releases = context.read(rpc::apps::RELEASES, request).await?.releases;
-    let state = releases.iter().find(|it| Some(it.number) == release).map_or("", |it| it.state.as_str());
+    let target = releases.iter().find(|it| Some(it.number) == release);
+    if let Some(problem) = target.map(|it| &it.problem).filter(|problem| !problem.is_empty()) {
+        form.warn(format!("{version} had a problem: {problem}"));
+    }
+    let state = target.map_or("", |it| it.state.as_str());
     if matches!(state, "failed" | "reverted" | "cancelled") {
         form.name("Deploy again", "", "rollback");
         form.title = format!("Deploy {version} of {app} again");
