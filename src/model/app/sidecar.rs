@@ -8,6 +8,7 @@ use super::{AppSpec, ProcessSpec};
 use crate::command::ImageRecord;
 use crate::ids::{Digest, ProcessName};
 use crate::instance::{Exit, Phase};
+use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -57,6 +58,9 @@ pub struct SidecarStatus {
     pub ready: bool,
     /// The times that it has ended by itself or was killed, after it had been ready.
     pub restarts: u32,
+    /// Its exits in a row, without a healthy period between them.
+    pub failures: u32,
+    pub started_at: Option<Timestamp>,
     pub last_exit: Option<Exit>,
     /// The result of a failing health check, or empty.
     pub message: String,
@@ -183,6 +187,8 @@ impl SidecarStatus {
             phase: Phase::Pending,
             ready: false,
             restarts: 0,
+            failures: 0,
+            started_at: None,
             last_exit: None,
             message: String::new(),
         }

@@ -264,6 +264,8 @@ impl Supervision {
                 phase: observed.phase,
                 ready: observed.ready,
                 restarts: status.restarts.saturating_add(new_restarts),
+                failures: observed.failures,
+                started_at: observed.started_at,
                 last_exit: observed.last_exit.clone(),
                 message: observed.message.to_string(),
             };

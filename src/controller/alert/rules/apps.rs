@@ -9,6 +9,7 @@ use nodectl_model::app::alert::{
     TOO_FEW_REPLICAS, percent,
 };
 use nodectl_model::app::autoscale::{AutoscaledProcess, CommandReading};
+use nodectl_model::app::sidecar::SidecarStatus;
 use nodectl_model::app::{App, DeploymentStatus, Release, Strategy};
 use nodectl_model::ids::ProcessName;
 use nodectl_model::instance::{Desired, Exit, Instance, Phase};
@@ -172,10 +173,34 @@ impl AppRules<'_> {
                     .with_details(&details),
             )
         };
+        let looping = looping.map(|instance| alert(CRASH_LOOP, "keeps crashing", instance).critical(true));
+        let killed = killed.map(|instance| alert(OOM, "ran out of memory", instance));
         [
-            looping.map(|instance| alert(CRASH_LOOP, "keeps crashing", instance).critical(true)),
-            killed.map(|instance| alert(OOM, "ran out of memory", instance)).or_else(lost_process),
+            looping.or_else(|| watched().find_map(|instance| self.looping_sidecar(instance))),
+            killed
+                .or_else(lost_process)
+                .or_else(|| watched().find_map(|instance| self.killed_sidecar(instance))),
         ]
+    }
+
+    /// Not critical, because its instance keeps serving.
+    fn looping_sidecar(&self, instance: &Instance) -> Option<Alert> {
+        let is_stable = |it: &SidecarStatus| it.ready && self.uptime_of(it) >= STABLE_AFTER;
+        let sidecar =
+            instance.observed.sidecars.iter().find(|it| it.failures >= CRASHES_MIN && !is_stable(it))?;
+        sidecar_alert(CRASH_LOOP, "keeps crashing", instance, sidecar)
+    }
+
+    fn killed_sidecar(&self, instance: &Instance) -> Option<Alert> {
+        let was_killed = |it: &&SidecarStatus| {
+            matches!(it.last_exit, Some(Exit::OutOfMemory { .. })) && self.uptime_of(it) < OOM_KEPT
+        };
+        let sidecar = instance.observed.sidecars.iter().find(was_killed)?;
+        sidecar_alert(OOM, "ran out of memory", instance, sidecar)
+    }
+
+    fn uptime_of(&self, sidecar: &SidecarStatus) -> Duration {
+        sidecar.started_at.map(|at| self.inputs.now.since(at)).unwrap_or_default()
     }
 
     fn failing_command(&self, process: &AutoscaledProcess<'_>) -> Option<Observation> {
@@ -243,6 +268,13 @@ impl AppRules<'_> {
             Observation { alert: Alert { covered_by, ..alert.critical(true) }, delay }
         })
     }
+}
+
+fn sidecar_alert(rule: &str, problem: &str, instance: &Instance, sidecar: &SidecarStatus) -> Option<Alert> {
+    let subject = format!("{}/{}", instance.app, instance.process);
+    let summary = format!("the sidecar {} of {subject} {problem}", sidecar.name);
+    let details = format!("in {}: {}", instance.name(), sidecar.last_exit.as_ref()?);
+    Some(Alert::new(rule, Some(&instance.app), &subject, &summary).with_details(&details))
 }
 
 /// The instance's state and its last output.

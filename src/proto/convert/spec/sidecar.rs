@@ -1,7 +1,7 @@
 //! Wire mapping of sidecars and their status. A sidecar's settings pass through a process's message.
 
 use crate::convert::cluster::node::{images_from_wire, images_to_wire};
-use crate::convert::{Error, Within, digest, known, millis, name};
+use crate::convert::{Error, Within, digest, known, millis, ms, name, timestamp};
 use crate::v1;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::sidecar::{SharedMount, Sidecar, SidecarImage, SidecarStatus};
@@ -92,6 +92,8 @@ impl From<&SidecarStatus> for v1::SidecarStatus {
             phase: v1::Phase::from(status.phase).into(),
             ready: status.ready,
             restarts: status.restarts,
+            failures: status.failures,
+            started_at_ms: status.started_at.map(ms),
             last_exit: status.last_exit.as_ref().map(Into::into),
             message: status.message.clone(),
         }
@@ -106,8 +108,18 @@ impl TryFrom<v1::SidecarStatus> for SidecarStatus {
             phase: known::<v1::Phase>(wire.phase, "phase")?.into(),
             ready: wire.ready,
             restarts: wire.restarts,
+            failures: wire.failures,
+            started_at: wire.started_at_ms.map(timestamp),
             last_exit: wire.last_exit.map(Exit::try_from).transpose().within("last_exit")?,
             message: wire.message,
         })
+    }
+}
+
+impl v1::Instance {
+    /// Leaves out a status that this version cannot read.
+    pub fn sidecars(&self) -> Vec<SidecarStatus> {
+        let listed = self.observed.iter().flat_map(|observed| &observed.sidecars);
+        listed.filter_map(|status| status.clone().try_into().ok()).collect()
     }
 }
