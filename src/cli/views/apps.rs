@@ -1,6 +1,7 @@
 //! JSON output for apps, deployments and instances.
 
 use crate::output::{states, units};
+use nodectl_model::app::sidecar::SidecarStatus;
 use nodectl_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -152,6 +153,17 @@ pub struct Instance {
     pub started_at: Option<String>,
     pub retry_at: Option<String>,
     pub log_tail: Vec<String>,
+    pub sidecars: Vec<Sidecar>,
+}
+
+#[derive(Serialize)]
+pub struct Sidecar {
+    pub name: String,
+    pub state: &'static str,
+    pub ready: bool,
+    pub restarts: u32,
+    pub message: String,
+    pub last_exit: Option<String>,
 }
 
 /// Node names by id, for instances.
@@ -269,6 +281,20 @@ impl Instance {
             retry_at: observed.retry_at_ms.map(units::rfc3339),
             log_tail: observed.log_tail,
             address: observed.address,
+            sidecars: instance.sidecars().iter().map(Sidecar::new).collect(),
+        }
+    }
+}
+
+impl Sidecar {
+    fn new(status: &SidecarStatus) -> Self {
+        Self {
+            name: status.name.to_string(),
+            state: status.state(),
+            ready: status.ready,
+            restarts: status.restarts,
+            message: status.message.clone(),
+            last_exit: status.last_exit.as_ref().map(ToString::to_string),
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::target::TargetArguments;
 use crate::views;
 use crate::{failure, target};
 use clap::Args;
+use nodectl_model::app::sidecar::SidecarStatus;
 use nodectl_proto::{difference, v1};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -349,7 +350,27 @@ fn instances_table(instances: &[v1::Instance], nodes: &[v1::Node]) -> Table {
             if restarts > 0 { restarts.to_string().into() } else { "".into() },
             states::instance_note(instance).into(),
         ]);
+        for sidecar in instance.sidecars() {
+            table.row(sidecar_row(&sidecar));
+        }
     }
 
     table
+}
+
+fn sidecar_row(sidecar: &SidecarStatus) -> Vec<Cell> {
+    let tone = match sidecar.state() {
+        "ready" | "done" => Tone::Good,
+        "restarting" | "failed" => Tone::Bad,
+        _ => Tone::Warn,
+    };
+    vec![
+        format!("  {}", sidecar.name).into(),
+        "".into(),
+        Cell::toned(sidecar.state(), tone),
+        "".into(),
+        "".into(),
+        if sidecar.restarts > 0 { sidecar.restarts.to_string().into() } else { "".into() },
+        sidecar.problem().unwrap_or_default().into(),
+    ]
 }

@@ -6,7 +6,7 @@
 //!
 //! To add a check, write its function, and give it a row in [`CHECKS`].
 
-use super::{callers, dependencies, exposure, readiness, scaling};
+use super::{callers, dependencies, exposure, readiness, scaling, sidecars};
 use crate::public::failover::single_member;
 use crate::public::ingress::report::IngressReport;
 use crate::public::operations;
@@ -42,6 +42,7 @@ const CHECKS: &[Check] = &[
     of_every_app(INSTANCE_FAILING, readiness::failing_instances).summarizing(),
     of_every_app(JOB_FAILED, readiness::failed_jobs).summarizing(),
     of_every_app(UNPLACED, readiness::unplaced).summarizing(),
+    of_every_app("sidecar-failing", sidecars::check),
     of_every_app("ingress", ingress),
     // A list has a row for the dependency itself.
     of_one_app(DEPENDENCY_DOWN, |it| dependencies::check(it.state, it.app)),

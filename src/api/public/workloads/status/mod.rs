@@ -9,5 +9,6 @@ pub(super) mod findings;
 mod readiness;
 mod scaling;
 pub(crate) mod show;
+mod sidecars;
 pub(super) mod watch;
 pub(crate) mod why;
