@@ -12,6 +12,7 @@ use crate::target::TargetArguments;
 use crate::time::{self, At};
 use crate::{target, views};
 use clap::Args;
+use nodectl_model::app::sidecar::log_name;
 use nodectl_proto::v1::{FoundLogLine, LogEntry, LogsRequest, StatusRequest};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -119,8 +120,8 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
 
     let mut printer = Printer::new(&out, args.timestamps);
     printer.label_prefix.clone_from(&args.label_prefix);
-    if chosen.target.slot.is_none() && !out.is_json() {
-        printer.expect(instances_of(&client, &request.target).await?);
+    if !out.is_json() {
+        printer.expect(instances_of(&client, &request.target, args.sidecar.as_deref()).await?);
     }
     let began_ms = units::now_ms();
 
@@ -149,14 +150,22 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
 
 /// Returns the labels of the target's current instances. Empty for a removed app, whose logs may still be
 /// stored. Other errors are left for the log request to report.
-async fn instances_of(client: &Client, target: &str) -> anyhow::Result<BTreeSet<String>> {
+async fn instances_of(client: &Client, target: &str, only: Option<&str>) -> anyhow::Result<BTreeSet<String>> {
     let message = StatusRequest { target: target.to_owned(), ..StatusRequest::default() };
     let reply = match client.apps().await?.status(request(message)).await {
         Ok(reply) => reply.into_inner().message().await.ok().flatten().unwrap_or_default(),
         Err(_) => return Ok(BTreeSet::new()),
     };
-    let instances = reply.apps.iter().flat_map(|app| &app.instances);
-    Ok(instances.map(crate::output::states::instance_label).collect())
+
+    let mut labels = BTreeSet::new();
+    for instance in reply.apps.iter().flat_map(|app| &app.instances) {
+        let listed = instance.sidecars();
+        let sidecars = listed.iter().map(|sidecar| Some(sidecar.name.as_str()));
+        for sidecar in sidecars.chain([None]).filter(|sidecar| only.is_none() || *sidecar == only) {
+            labels.insert(format!("{}.{}", log_name(&instance.process, sidecar), instance.slot));
+        }
+    }
+    Ok(labels)
 }
 
 async fn stream(
@@ -176,7 +185,7 @@ async fn stream(
                 Tone::Warn,
                 &plain(&format!("could not read the logs of {}: {}", entry.target, entry.missing)),
             );
-        } else if seen.is_new(entry.instance, entry.at_unix_nanos) {
+        } else if seen.is_new((entry.instance, entry.attempt), entry.at_unix_nanos) {
             let LogEntry { target, at_unix_nanos, stream, line, partial, instance, attempt, .. } = entry;
             let (release, node) = (0, String::new());
             printer.entry(FoundLogLine {
@@ -214,13 +223,16 @@ fn resume(first: &LogsRequest, seen: &mut LogCursor, began_ms: u64) -> LogsReque
     LogsRequest { since_ms, tail, ..first.clone() }
 }
 
-/// The position up to which each instance's log has been shown. An instance's lines arrive in timestamp
+/// An instance and an attempt. Each start of a sidecar has an attempt of its own.
+type ContainerKey = (u64, u32);
+
+/// The position up to which each container's log has been shown. A container's lines arrive in timestamp
 /// order, and several may share a timestamp.
 #[derive(Default)]
 struct LogCursor {
-    instances: BTreeMap<u64, Mark>,
+    containers: BTreeMap<ContainerKey, Mark>,
     /// Entries with the mark's timestamp that were received again on this connection.
-    again: BTreeMap<u64, u32>,
+    again: BTreeMap<ContainerKey, u32>,
     resumed: bool,
 }
 
@@ -231,23 +243,23 @@ struct Mark {
 }
 
 impl LogCursor {
-    fn is_new(&mut self, instance: u64, at: u64) -> bool {
-        let Some(mark) = self.instances.get_mut(&instance) else {
-            self.instances.insert(instance, Mark { at_unix_nanos: at, entries: 1 });
+    fn is_new(&mut self, container: ContainerKey, at: u64) -> bool {
+        let Some(mark) = self.containers.get_mut(&container) else {
+            self.containers.insert(container, Mark { at_unix_nanos: at, entries: 1 });
             return true;
         };
         if at < mark.at_unix_nanos {
             // An older timestamp is a duplicate while catching up after a reconnect. Otherwise the clock was
             // set back, and the line is new.
-            return !self.resumed || !self.again.contains_key(&instance);
+            return !self.resumed || !self.again.contains_key(&container);
         }
         if at > mark.at_unix_nanos {
             *mark = Mark { at_unix_nanos: at, entries: 1 };
-            self.again.remove(&instance);
+            self.again.remove(&container);
             return true;
         }
 
-        if let Some(again) = self.again.get_mut(&instance) {
+        if let Some(again) = self.again.get_mut(&container) {
             *again += 1;
             if *again <= mark.entries {
                 return false;
@@ -260,11 +272,11 @@ impl LogCursor {
 
     fn begin_again(&mut self) {
         self.resumed = true;
-        self.again = self.instances.keys().map(|&instance| (instance, 0)).collect();
+        self.again = self.containers.keys().map(|&container| (container, 0)).collect();
     }
 
     fn latest_ms(&self) -> Option<u64> {
-        self.instances.values().map(|mark| mark.at_unix_nanos / 1_000_000).max()
+        self.containers.values().map(|mark| mark.at_unix_nanos / 1_000_000).max()
     }
 }
 
@@ -396,13 +408,13 @@ mod tests {
     fn reconnect_deduplicates_lines_including_equal_timestamps() {
         let mut seen = LogCursor::default();
         for (instance, at) in [(1, 5), (1, 9), (1, 9), (2, 7)] {
-            assert!(seen.is_new(instance, at));
+            assert!(seen.is_new((instance, 1), at));
         }
 
         seen.begin_again();
         let came: Vec<bool> = [(1, 5), (2, 7), (1, 9), (1, 9), (1, 9), (2, 8), (1, 10), (3, 1)]
             .into_iter()
-            .map(|(instance, at)| seen.is_new(instance, at))
+            .map(|(instance, at)| seen.is_new((instance, 1), at))
             .collect();
         assert_eq!(came, [false, false, false, false, true, true, true, true]);
     }
@@ -410,8 +422,8 @@ mod tests {
     #[test]
     fn clock_rollback_drops_no_log_lines() {
         let mut seen = LogCursor::default();
-        assert!(seen.is_new(1, 9));
-        assert!(seen.is_new(1, 3));
+        assert!(seen.is_new((1, 1), 9));
+        assert!(seen.is_new((1, 1), 3));
     }
 
     #[test]
@@ -419,7 +431,7 @@ mod tests {
         let first = LogsRequest { tail: Some(0), follow: true, ..LogsRequest::default() };
         let mut seen = LogCursor::default();
         assert_eq!(resume(&first, &mut seen, 77_000).since_ms, Some(77_000));
-        seen.is_new(1, 50_000_000_000);
+        seen.is_new((1, 1), 50_000_000_000);
         let again = resume(&first, &mut seen, 77_000);
         assert_eq!((again.since_ms, again.tail), (Some(40_000), None));
         let since = LogsRequest { since_ms: Some(45_000), ..first };

@@ -45,7 +45,7 @@ pub(super) async fn stream(
         for mut line in reply.lines {
             // The rest of the line may not match, and another line would be joined to it.
             line.partial &= args.grep.is_none();
-            if seen.is_new(line.instance, line.at_unix_nanos) {
+            if seen.is_new((line.instance, line.attempt), line.at_unix_nanos) {
                 printer.entry(line)?;
             }
         }
