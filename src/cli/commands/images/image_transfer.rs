@@ -8,6 +8,7 @@ use crate::output::{Out, OutputArguments, units};
 use anyhow::Context;
 use clap::{Args, ValueHint};
 use nodectl_proto::v1::{self, deploy_request, pull_request};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -44,7 +45,7 @@ pub async fn pull(args: PullArguments, client: Client) -> anyhow::Result<()> {
     show_loaded(&out, &[image], done.notes)
 }
 
-/// Pulls the image of a deploy if the cluster lacks it, or `always`, and returns notes. The deploy
+/// Pulls the images of a deploy that the cluster lacks, or `always`, and returns notes. The deploy
 /// call would pull a missing image too, but without showing progress.
 pub async fn pull_for_deploy(
     deploy: &v1::DeployRequest,
@@ -55,18 +56,40 @@ pub async fn pull_for_deploy(
     if deploy.is_unbuilt() {
         return Ok(Vec::new());
     }
-    let source = match (&deploy.image_override, &deploy.source) {
+    let own = match (&deploy.image_override, &deploy.source) {
         (Some(image), _) | (None, Some(deploy_request::Source::Image(v1::ImageSource { image, .. }))) => {
             pull_request::Source::Image(image.clone())
         }
         (None, Some(deploy_request::Source::Manifest(file))) => pull_request::Source::Manifest(file.clone()),
         (None, None) => return Ok(Vec::new()),
     };
-    let message =
-        v1::PullRequest { tenant: deploy.tenant.clone(), source: Some(source), if_missing: !always };
+
+    let mut notes = Vec::new();
+    let of_sidecars = sidecar_images(deploy).into_iter().map(pull_request::Source::Image);
+    for source in std::iter::once(own).chain(of_sidecars) {
+        let message =
+            v1::PullRequest { tenant: deploy.tenant.clone(), source: Some(source), if_missing: !always };
+        notes.extend(pull_with_notes(message, client, out).await?);
+    }
+    Ok(notes)
+}
+
+/// The deploy reports a manifest that is invalid.
+fn sidecar_images(deploy: &v1::DeployRequest) -> BTreeSet<String> {
+    let Some(deploy_request::Source::Manifest(file)) = &deploy.source else { return BTreeSet::new() };
+    let manifest = nodectl_model::manifest::parse(&file.file_name, &file.text);
+    manifest.map(|manifest| manifest.spec.unpinned_sidecar_images()).unwrap_or_default()
+}
+
+async fn pull_with_notes(
+    message: v1::PullRequest,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<Vec<String>> {
+    let is_optional = message.if_missing;
     let stream = match client.registry().await?.pull(message).await {
         // A caller who may not pull can still plan with an image that the cluster has.
-        Err(status) if !always && status.code() == Code::PermissionDenied => {
+        Err(status) if is_optional && status.code() == Code::PermissionDenied => {
             return Ok(Vec::new());
         }
         result => result.map_err(from_status)?,
