@@ -6,7 +6,7 @@ use super::Entry;
 use super::marks::{Mark, Weight};
 use super::periods::Symptom;
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, AppSpec};
+use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::event::EventKind;
 use nodectl_model::ids::{AppKey, AppName, NodeId, TenantName};
 use nodectl_model::ingress::certificates::CertificateIndex;
@@ -248,15 +248,22 @@ fn named_apps(state: &ClusterState, app: &App, spec: &AppSpec) -> Vec<AppKey> {
         }
     }
 
-    let of_processes =
-        spec.processes.values().flat_map(|it| it.env.values().chain(it.command.iter().flatten()));
+    let of_processes = spec
+        .processes
+        .values()
+        .flat_map(ProcessSpec::containers)
+        .flat_map(|it| it.env.values().chain(it.command.iter().flatten()));
     let is_separator = |it: char| !it.is_ascii_alphanumeric() && !matches!(it, '-' | '.' | '_');
     let texts = spec.env.values().chain(of_processes);
     let words: BTreeSet<&str> = texts.flat_map(|text| text.split(is_separator)).collect();
     keys.extend(words.iter().filter_map(|word| app_at(word, tenant)));
 
     // A bare name may also be an ordinary word, so it counts only with a port, in a URL or in a host's variable.
-    let variables = || spec.env.iter().chain(spec.processes.values().flat_map(|process| &process.env));
+    let variables = || {
+        spec.env
+            .iter()
+            .chain(spec.processes.values().flat_map(ProcessSpec::containers).flat_map(|process| &process.env))
+    };
     let is_used = |host: &String| {
         let forms = [format!("{host}:"), format!("//{host}"), format!("@{host}")];
         words.contains(host.as_str())

@@ -179,6 +179,7 @@ fn of_exec(start: v1::ExecStart) -> Subject {
         .with_all(start.command.first().map(|program| first_word(program)))
         .with(&arguments)
         .with_all((!start.user.is_empty()).then(|| format!("as {}", first_word(&start.user))))
+        .with_all((!start.sidecar.is_empty()).then(|| format!("in sidecar {}", first_word(&start.sidecar))))
         .with(flag("with a terminal", start.terminal))
 }
 

@@ -32,6 +32,9 @@ pub(super) fn limits(target: &DrillTarget, has_passed: bool, loaded_dumps: &[Str
     for mount in spec.mounts.iter().filter(|mount| matches!(mount.source, Source::Host { .. })) {
         notes.push(format!("{} is a host path, which a drill does not mount", mount.path));
     }
+    for sidecar in &spec.sidecars {
+        notes.push(format!("{} is a sidecar, which a drill does not start", sidecar.name));
+    }
 
     if has_passed && spec.uptests.is_none() {
         notes.push(match spec.health.check {

@@ -1,6 +1,6 @@
 //! Names the values that seem to refer to another variable. nodectl expands none, so the app gets the text. Pure.
 
-use nodectl_model::app::AppSpec;
+use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::finding::Finding;
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ pub(crate) fn warnings(variables: &BTreeMap<String, String>) -> Vec<Finding> {
 }
 
 fn variables(spec: &AppSpec) -> BTreeMap<String, String> {
-    let of_processes = spec.processes.values().flat_map(|process| process.env.clone());
+    let of_processes =
+        spec.processes.values().flat_map(ProcessSpec::containers).flat_map(|process| process.env.clone());
     spec.env.clone().into_iter().chain(of_processes).collect()
 }
 

@@ -145,7 +145,10 @@ async fn variable_values(client: &Client) -> anyhow::Result<Vec<String>> {
         let listed = apps.list(v1::ListAppsRequest { tenant, stale: true }).await?.into_inner().apps;
         for spec in listed.into_iter().filter_map(|app| app.release?.spec) {
             values.extend(spec.env.into_values());
-            values.extend(spec.processes.into_values().flat_map(|process| process.env.into_values()));
+            for process in spec.processes.into_values() {
+                values.extend(process.env.into_values());
+                values.extend(process.sidecars.into_iter().flat_map(|sidecar| sidecar.env.into_values()));
+            }
         }
     }
     Ok(values)

@@ -70,7 +70,7 @@ pub(super) async fn store(
     }
 
     // The manifest's own secrets must exist, even if the app's variables override them.
-    let of_processes = spec.processes.values().flat_map(|process| &process.secrets);
+    let of_processes = spec.all_processes().flat_map(|process| &process.secrets);
     for (variable, secret) in spec.secrets.iter().chain(of_processes) {
         if let Some(value) = variables.get(variable).filter(|value| !value.is_empty()) {
             secrets::set(
