@@ -169,6 +169,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
             (section("Placement", topology::legend(), topology::render(context, instances.clone(), false)))
         } },
         topology::instance_table(context, &instances),
+        super::monitoring::sidecars::render(status, &instances),
         why(context, target, &warnings).await,
         activity::recent(context, target),
     ]

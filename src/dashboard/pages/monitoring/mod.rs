@@ -9,4 +9,5 @@ pub(super) mod logs;
 mod period;
 pub(super) mod queues;
 pub(super) mod requests;
+pub(super) mod sidecars;
 pub(super) mod usage;

@@ -1,6 +1,7 @@
 //! The charts of apps, databases and nodes, and current figures for tables. Charts are large on a Metrics tab.
 
 use super::period::{Period, tab_url};
+use super::sidecars;
 use crate::chart::{Charts, Metric, Unit};
 use crate::pages::Context;
 use crate::states;
@@ -109,11 +110,13 @@ fn resources(status: &v1::AppStatus) -> [Metric; 2] {
         Some(total)
     };
 
-    let cpu = match total(|it| it.cpu_max_milli) {
+    let reserved = total(|it| sidecars::total(it, Some(it.cpu_milli), |sidecar| Some(sidecar.cpu_milli)));
+    let memory = total(|it| sidecars::total(it, Some(it.memory_bytes), |sidecar| Some(sidecar.memory_bytes)));
+    let cpu = match total(|it| sidecars::total(it, it.cpu_max_milli, |sidecar| sidecar.cpu_max_milli)) {
         Some(milli) => CPU.with_limit("limit", milli),
-        None => CPU.with_limit("reserved", total(|it| Some(it.cpu_milli)).unwrap_or(0)),
+        None => CPU.with_limit("reserved", reserved.unwrap_or(0)),
     };
-    [cpu, MEMORY.with_limit("limit", total(|it| Some(it.memory_bytes)).unwrap_or(0))]
+    [cpu, MEMORY.with_limit("limit", memory.unwrap_or(0))]
 }
 
 async fn section(
