@@ -34,6 +34,7 @@ REQUIRED: dict[str, dict[str, Any]] = {
         "volume": {"name": "data", "path": "/data"},
         "file": {"source": "a", "path": "/a"},
         "secret_file": {"name": "key"},
+        "sidecar": {"image": "proxy"},
         "affinity": {"app": "other"},
         "job": {"name": "report", "command": "report"},
         "action": {"name": "first", "command": "first"},
