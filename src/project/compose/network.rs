@@ -275,7 +275,9 @@ impl Service<'_> {
                 Changed("it reaches other apps, but nothing outside the cluster".into())
             }
             _ if mode.contains(':') => {
-                Refused("containers cannot share a network; use the service's name".into())
+                Refused(
+"services cannot share a network; use the service's name, or make this one a [[process.NAME.sidecar]] \
+                 in a nodectl.toml".into())
             }
             _ => Changed("it is on the project's network".into()),
         }

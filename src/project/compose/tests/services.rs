@@ -186,6 +186,7 @@ fn access_to_the_node_is_refused_with_the_reason() {
         ("privileged: true", "privileged"),
         ("cap_add: [SYS_ADMIN]", "privileged"),
         ("network_mode: host", "host network"),
+        ("network_mode: 'container:vpn'", "[[process.NAME.sidecar]]"),
         ("pid: host", "namespace"),
         ("devices: [/dev/dri]", "devices"),
         ("volumes: ['/proc:/host/proc']", "system"),
