@@ -90,6 +90,11 @@ fn settings(spec: &AppSpec) -> Settings {
         if process.command.is_none() {
             settings.insert(format!("process.{name}.command"), Setting::plain("the image's".to_owned()));
         }
+        // They start in this order.
+        if process.sidecars.len() > 1 {
+            let names: Vec<&str> = process.sidecars.iter().map(|sidecar| sidecar.name.as_str()).collect();
+            settings.insert(format!("process.{name}.sidecar"), Setting::plain(names.join(", ")));
+        }
     }
     if let Some(environment) = &spec.network.environment {
         settings.insert("environment".to_owned(), Setting::plain(environment.clone()));

@@ -394,16 +394,28 @@ fn unreachable_variables(
     let entries: Vec<String> = declared.chain(unreachable.keys().map(ToString::to_string)).collect();
 
     let refuse = |(target, variable): (&AppName, &&str)| {
-        let of_process = spec.processes.iter().find(|(_, process)| process.env.contains_key(*variable));
-        let table = of_process.map(|(name, _)| format!("process.{name}.")).unwrap_or_default();
+        let key = key_of_variable(spec, variable);
         let text = format!(
             "{variable} names production's {target}, which environment {environment} does not reach: in \
-             [environment.{environment}], set {table}env.{variable} to its own, or add depends_on = {entries:?} to \
+             [environment.{environment}], set {key} to its own, or add depends_on = {entries:?} to \
              share it"
         );
         Finding::conflict(target, text)
     };
     unreachable.iter().map(refuse).collect()
+}
+
+/// The key that an environment must set to change the variable. It replaces a list of sidecars as a whole.
+fn key_of_variable(spec: &AppSpec, variable: &str) -> String {
+    for (name, process) in &spec.processes {
+        if process.env.contains_key(variable) {
+            return format!("process.{name}.env.{variable}");
+        }
+        if process.containers().any(|sidecar| sidecar.env.contains_key(variable)) {
+            return format!("process.{name}.sidecar");
+        }
+    }
+    format!("env.{variable}")
 }
 
 /// The names that production may have, for an app such as `shop-staging` that remembers no environment.
