@@ -495,6 +495,25 @@ mod tests {
     }
 
     #[test]
+    fn a_preview_confines_its_sidecars_and_drops_those_of_other_images() {
+        let parse = |sidecars: &str| {
+            let text = format!("app = 'shop'\nimage = 'shop:1'\nprocess.web.sidecar = [{sidecars}]");
+            manifest::parse("nodectl.toml", &text).unwrap().spec
+        };
+        let mut spec =
+            parse("{ image = 'proxy:2', memory = '64GB', secrets = ['live'] }, { image = 'billing:1' }");
+
+        let notes =
+            confine_beside(Some(&parse("{ image = 'proxy:1' }")), &mut spec, PreviewOptions::default());
+
+        let sidecars = &spec.processes[&ProcessName::new("web").unwrap()].sidecars;
+        let kept: Vec<_> = sidecars.iter().map(|it| (it.name.as_str(), it.process.memory_bytes)).collect();
+        assert_eq!(kept, [("proxy", 1 << 30)]);
+        assert!(spec.all_secrets().is_empty());
+        assert!(notes.iter().any(|note| note.contains("the sidecar billing")), "{notes:?}");
+    }
+
+    #[test]
     fn a_preview_of_a_restricted_app_is_restricted() {
         let open = "app = 'shop'\nimage = 'shop:1'\nprocess.web.port = 80\n";
         let closed = format!("{open}route = [{{ host = 'shop.test', allow = ['10.0.0.0/8'] }}]");

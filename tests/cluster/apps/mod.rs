@@ -13,6 +13,7 @@ mod probes;
 mod scheduling;
 mod secret_variables;
 mod secrets;
+mod sidecars;
 mod task_volumes;
 pub(super) mod tasks;
 mod uptests;

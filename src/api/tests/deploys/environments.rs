@@ -81,6 +81,11 @@ async fn environment_is_refused_until_it_names_what_production_uses() {
         ("process.web.env.KEY = { secret = 'live' }", "process.web.env.KEY = 'none'", "secret live"),
         ("process.web.secrets = [{ name = 'live' }]", "process.web.secrets = ['trial']", "secret live"),
         (
+            "process.web.sidecar = [{ image = 'shop', secrets = ['live'] }]",
+            "process.web.sidecar = []",
+            "secret live",
+        ),
+        (
             "env.STORE = 'mysql://a:pw@db.test/shop'",
             "env.STORE = 'mysql://db.test/b'",
             "database db.test/shop",

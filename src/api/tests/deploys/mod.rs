@@ -12,3 +12,4 @@ mod projects;
 mod releases;
 mod rollbacks;
 mod route_changes;
+mod sidecars;

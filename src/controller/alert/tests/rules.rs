@@ -3,6 +3,7 @@
 use super::{Cluster, HOUR, MINUTE, NOTHING};
 use crate::usage::RequestTotals;
 use nodectl_model::app::autoscale::{Autoscaled, CommandReading};
+use nodectl_model::app::sidecar::SidecarStatus;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::records::{ACME_ORDER, CERTIFICATE};
 use nodectl_model::cluster::settings::SettingChange;
@@ -165,6 +166,26 @@ fn crashes_and_oom_kills_fire_once_for_a_process_and_end_with_uptime() {
     assert_eq!(cluster.run(55), NOTHING);
     assert_eq!(cluster.run(MINUTE), ["ops resolved crash-loop shop/web"]);
     assert_eq!(cluster.run(10 * MINUTE), ["ops resolved oom shop/web"]);
+}
+
+#[test]
+fn sidecar_that_keeps_crashing_fires_while_its_instance_is_ready() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "");
+    let id = first_instance(&cluster, "shop");
+    let crashed = SidecarStatus {
+        failures: 3,
+        last_exit: Some(Exit::Code(1)),
+        ..SidecarStatus::pending(ProcessName::new("proxy").unwrap())
+    };
+    let started_at = Some(cluster.world.state.now);
+    let recovered = SidecarStatus { ready: true, started_at, ..crashed.clone() };
+
+    cluster.world.report(id, |observed| observed.sidecars = vec![crashed]);
+    assert_eq!(cluster.run(MINUTE), ["ops firing crash-loop shop/web"]);
+
+    cluster.world.report(id, |observed| observed.sidecars = vec![recovered]);
+    assert_eq!(cluster.run(2 * MINUTE), ["ops resolved crash-loop shop/web"]);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod merge;
 mod plans;
 mod projects;
 mod routes;
+mod sidecars;
 
 use super::*;
 
