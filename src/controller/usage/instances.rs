@@ -37,11 +37,28 @@ struct Report {
     command_readings: BTreeMap<u64, CommandReading>,
 }
 
-/// The part of an instance's life that counts.
+/// The part of an instance and of its life that counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Selection {
     Always,
+    /// For autoscaling, and so without its sidecars, whose idle limits would hide a process that is at its own.
     WhileReady,
+}
+
+impl Selection {
+    fn cpu_us(self, sample: &v1::InstanceSample) -> u64 {
+        match self {
+            Self::Always => sample.cpu_us,
+            Self::WhileReady => sample.cpu_us.saturating_sub(sample.sidecar_cpu_us),
+        }
+    }
+
+    fn memory_bytes(self, sample: &v1::InstanceSample) -> u64 {
+        match self {
+            Self::Always => sample.memory_bytes,
+            Self::WhileReady => sample.memory_bytes.saturating_sub(sample.sidecar_memory_bytes),
+        }
+    }
 }
 
 /// Averages over a window; `None` where nothing was measured.
@@ -144,14 +161,17 @@ impl NodeSamples {
             let Some((new, old)) = pair.filter(|(new, old)| new.attempt == old.attempt) else { break };
             if index == 0 {
                 // The runtime reports zero for a counter that it cannot read.
-                let has_resources = new.cpu_us > 0 && new.memory_bytes > 0;
-                usage.resources =
-                    has_resources.then_some(ResourceUsage { cpu_milli: 0.0, memory_bytes: new.memory_bytes });
+                let memory_bytes = selection.memory_bytes(new);
+                let has_resources = selection.cpu_us(new) > 0 && memory_bytes > 0;
+                usage.resources = has_resources.then_some(ResourceUsage { cpu_milli: 0.0, memory_bytes });
                 usage.disk_bytes = new.disk_bytes;
                 usage.requests = new.requests.and(old.requests).map(|_| RequestUsage::default());
             }
-            if let Some(resources) = usage.resources.as_mut().filter(|_| old.cpu_us > 0) {
-                resources.cpu_milli += new.cpu_us.saturating_sub(old.cpu_us) as f64 / span_ms;
+            if let Some(resources) = &mut usage.resources
+                && selection.cpu_us(old) > 0
+            {
+                resources.cpu_milli +=
+                    selection.cpu_us(new).saturating_sub(selection.cpu_us(old)) as f64 / span_ms;
             }
             if let (Some(requests), Some(total), Some(before)) =
                 (&mut usage.requests, new.requests, old.requests)

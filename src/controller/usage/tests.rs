@@ -210,6 +210,22 @@ fn a_lost_report_does_not_change_the_load() {
 }
 
 #[test]
+fn sidecars_count_in_the_figures_but_not_in_the_load() {
+    let mut fixture = Fixture::new();
+    for _ in 0..60 {
+        fixture.run(1, &[]);
+        let mut report = fixture.report(NODES[0]);
+        report.instances[0].sidecar_cpu_us = fixture.second * 200_000;
+        report.instances[0].sidecar_memory_bytes = MEMORY_BYTES - 7;
+        fixture.history.record(&fixture.world.state, NODES[0], report);
+    }
+
+    let load = fixture.load();
+    assert_eq!((load.cpu_milli, load.memory_bytes), (50, 7));
+    assert_eq!(fixture.current().apps[0].figures.as_ref().unwrap().memory_bytes(), MEMORY_BYTES);
+}
+
+#[test]
 fn a_silent_node_is_missing_and_not_zero() {
     let mut fixture = Fixture::new();
     fixture.run(10, &NODES);

@@ -259,7 +259,7 @@ impl AutoscaledProcess<'_> {
 
     /// The CPU that each instance should use, if the policy has such a target.
     pub fn cpu_target_milli(&self) -> Option<u64> {
-        self.policy.cpu_percent.map(|percent| share(self.spec.total_cpu_milli(), percent))
+        self.policy.cpu_percent.map(|percent| share(self.spec.cpu_milli, percent))
     }
 
     pub fn demand(&self, load: &Load) -> Demand {
@@ -303,7 +303,7 @@ impl AutoscaledProcess<'_> {
             policy.memory_percent.map(|percent| Metric {
                 total: for_count(load.memory_bytes),
                 start_up: for_count(load.start_up_memory_bytes),
-                target: share(spec.total_memory_bytes(), percent),
+                target: share(spec.memory_bytes, percent),
                 measured: load.with_resources,
                 describe: |total, target| describe_sum("memory", Bytes(total), Bytes(target)),
             }),

@@ -64,6 +64,8 @@ impl Sampler {
                 let sidecars = containers.sidecar_usage(InstanceId(sample.instance));
                 sample.cpu_us += sidecars.cpu_us;
                 sample.memory_bytes += sidecars.memory_bytes;
+                sample.sidecar_cpu_us = sidecars.cpu_us;
+                sample.sidecar_memory_bytes = sidecars.memory_bytes;
             }
             (readings, instances, machine::sample(&data_dir), started.elapsed())
         };
