@@ -353,7 +353,7 @@ impl Service {
             }
             let in_manifest = spec.config.iter_mut().flat_map(|config| config.manifest_secrets.values_mut());
             in_manifest.filter(|name| name.as_str() == old).for_each(|name| *name = new.clone());
-            for process in spec.processes.values_mut() {
+            spec.for_each_process(|process| {
                 let check = match &mut process.health.check {
                     Check::Command { command } => Some(command),
                     _ => None,
@@ -369,7 +369,7 @@ impl Service {
                 words
                     .filter(|word| **word == placeholder(&old))
                     .for_each(|word| *word = placeholder(new.as_str()));
-            }
+            });
             self.secret_variables
                 .values_mut()
                 .filter(|name| **name == old)
