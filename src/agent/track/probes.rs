@@ -57,6 +57,11 @@ impl Track {
 
     /// The message, and the reason if a hung instance is spared. An alert looks for that.
     pub(super) fn reported_message(&self) -> Message {
+        if self.state == State::Preparing
+            && let Some(sidecar) = self.sidecars.iter().find(|sidecar| sidecar.is_starting())
+        {
+            return format!("waiting for its sidecar {}", sidecar.name).into();
+        }
         if !self.awaits_exec || self.state != State::Up {
             return self.message.clone();
         }

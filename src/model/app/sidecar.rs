@@ -194,6 +194,11 @@ impl SidecarStatus {
         }
     }
 
+    /// Also true of a step that runs.
+    pub fn is_starting(&self) -> bool {
+        !self.ready && matches!(self.phase, Phase::Preparing | Phase::Starting | Phase::Running)
+    }
+
     /// One or two words, such as `ready`.
     pub fn state(&self) -> &'static str {
         match self.phase {
