@@ -2,11 +2,13 @@
 //! replicated reports, so a new leader decides the same. `model/apply/watch.rs` applies the revert.
 
 use super::eviction;
-use super::verdict::{CRASHES_TO_FAIL, describe_crashes, fails_deployment, is_up};
+use super::verdict::{CRASHES_TO_FAIL, describe_crashes, fails_deployment, is_up, on_node};
 use crate::context::Context;
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Stage};
+use nodectl_model::app::sidecar::{Sidecar, SidecarStatus};
+use nodectl_model::app::{App, Check, Deployment, DeploymentStatus, ProcessSpec, Release, Stage};
 use nodectl_model::command::ChangeKind;
+use nodectl_model::ids::{Digest, ProcessName};
 use nodectl_model::instance::{Desired, Exit, Instance, Observed, Phase};
 use nodectl_model::reason::{Message, Reason};
 use nodectl_model::time::Timestamp;
@@ -85,21 +87,70 @@ pub fn crash_loop_revert(state: &ClusterState, app: &App, now: Timestamp) -> Opt
         let running = state.instances_of(&app.key).map(|instance| &**instance);
         running.filter(|i| Some(i.release) == app.serving && i.desired == Desired::Run && is_up(state, i))
     };
-    live().find(|instance| is_looping(instance))?;
+    live()
+        .find(|instance| is_looping(instance) || instance.observed.sidecars.iter().any(is_sidecar_looping))?;
 
     let deployment = state.watched_deployment(&app.key).filter(|watched| watched.is_watched(now))?;
     let live: Vec<&Instance> = live().collect();
-    let looping = live.iter().find(|i| is_looping(i) && is_widespread(deployment, &live, i))?;
+    let message = describe_loop(state, deployment, &live)
+        .or_else(|| describe_sidecar_loop(state, deployment, &live))?;
     state.reverted_app(deployment)?;
 
-    let mut looping = Instance::clone(looping);
-    looping.observed.failures = looping.observed.failures.max(CRASHES_TO_FAIL);
     Some(ChangeKind::EndDeployment {
         app: app.key.clone(),
         deployment: deployment.id,
         status: DeploymentStatus::Reverted,
-        message: describe_crashes(state, &looping).into(),
+        message: message.into(),
     })
+}
+
+fn describe_loop(state: &ClusterState, deployment: &Deployment, live: &[&Instance]) -> Option<String> {
+    let looping = live.iter().find(|i| is_looping(i) && is_widespread(deployment, live, i, has_crashed))?;
+    let mut looping = Instance::clone(looping);
+    looping.observed.failures = looping.observed.failures.max(CRASHES_TO_FAIL);
+    Some(describe_crashes(state, &looping))
+}
+
+/// Only a sidecar that the deployment has changed counts, because its instance may be serving well.
+fn describe_sidecar_loop(
+    state: &ClusterState,
+    deployment: &Deployment,
+    live: &[&Instance],
+) -> Option<String> {
+    let previous = state.release(&deployment.app, deployment.previous?)?;
+    for instance in live {
+        let release = state.release(&instance.app, instance.release)?;
+        for sidecar in instance.observed.sidecars.iter().filter(|it| is_sidecar_looping(it)) {
+            let name = &sidecar.name;
+            let has_failed =
+                |i: &Instance| i.observed.sidecars.iter().any(|it| it.name == *name && it.failures > 0);
+            if sidecar_in(release, instance, name) != sidecar_in(previous, instance, name)
+                && is_widespread(deployment, live, instance, has_failed)
+            {
+                let exit = sidecar.last_exit.as_ref()?;
+                return Some(format!(
+                    "the sidecar {name} of {} keeps crashing: {exit}",
+                    on_node(state, instance)
+                ));
+            }
+        }
+    }
+    None
+}
+
+/// With the app's image, if it runs in that.
+fn sidecar_in<'a>(
+    release: &'a Release,
+    instance: &Instance,
+    name: &ProcessName,
+) -> Option<(&'a Sidecar, Option<&'a Digest>)> {
+    let sidecar = release.spec.processes.get(&instance.process)?.sidecar(name.as_str())?;
+    Some((sidecar, sidecar.image.is_none().then_some(&release.image)))
+}
+
+fn is_sidecar_looping(sidecar: &SidecarStatus) -> bool {
+    let is_nodes_fault = matches!(sidecar.last_exit, Some(Exit::StartFailed(_) | Exit::ShimLost));
+    !sidecar.ready && sidecar.failures >= CRASHES_TO_FAIL && !is_nodes_fault
 }
 
 fn is_looping(instance: &Instance) -> bool {
@@ -120,7 +171,12 @@ fn has_crashed(instance: &Instance) -> bool {
 
 /// Whether at least half of the process's instances have crashed. Those of the rollout decide while any
 /// are left: instances that a later `scale` added may fail for their number, as on a connection limit.
-fn is_widespread(deployment: &Deployment, live: &[&Instance], looping: &Instance) -> bool {
+fn is_widespread(
+    deployment: &Deployment,
+    live: &[&Instance],
+    looping: &Instance,
+    has_crashed: impl Fn(&Instance) -> bool,
+) -> bool {
     let mut peers: Vec<&Instance> = live.iter().copied().filter(|i| i.process == looping.process).collect();
     let is_of_rollout = |i: &&Instance| deployment.finished_at.is_some_and(|at| i.created_at <= at);
     if peers.iter().any(is_of_rollout) {

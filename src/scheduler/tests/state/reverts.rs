@@ -2,6 +2,7 @@
 
 use crate::testing::{World, key};
 use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::sidecar::SidecarStatus;
 use nodectl_model::app::{AppSpec, DeploymentStatus};
 use nodectl_model::cluster::features::NEWEST;
 use nodectl_model::cluster::node::NodeStatus;
@@ -161,6 +162,27 @@ fn rollback_restores_variables_and_keeps_those_saved_for_later() {
 
     shop.roll_back(3);
     assert_eq!((shop.serving(), shop.config().as_str()), (3, "ADDED=1 MODE=bad SAVED=1"));
+}
+
+#[test]
+fn crash_loop_of_a_sidecar_reverts_only_a_release_that_changed_it() {
+    const OLD: &str = "sidecar = [{ name = 'proxy', command = 'old' }]";
+    const NEW: &str = "sidecar = [{ name = 'proxy', command = 'new' }]";
+    for (manifest, serving) in [(OLD, 2), (NEW, 1)] {
+        let mut shop = Shop::at_level(NEWEST, OLD);
+        shop.manifest = manifest;
+        shop.release("MODE", "other");
+        let crashed = SidecarStatus {
+            failures: 3,
+            last_exit: Some(Exit::Code(1)),
+            ..SidecarStatus::pending(ProcessName::new("proxy").unwrap())
+        };
+
+        let id = shop.running(2)[0];
+        shop.world.report(id, |seen| seen.sidecars = vec![crashed]);
+
+        assert_eq!(shop.serving(), serving, "{manifest}");
+    }
 }
 
 #[test]
