@@ -8,6 +8,7 @@
 
 use crate::host::sys;
 use nix::sched::{CloneFlags, setns};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
@@ -54,7 +55,10 @@ impl Namespaces {
         let own_root = File::open("/")?;
 
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)?;
-        let tree = sys::open_tree(path);
+        // The image decides what is at the path, and must not lead it to another mount, such as /proc.
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let dir = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS);
+        let tree = dir.map_err(io::Error::from).and_then(|dir| sys::open_tree_of(&dir));
         setns(&own_mounts, CloneFlags::CLONE_NEWNS)?;
 
         // Entering a namespace also undoes a chroot that the node may run in.

@@ -102,19 +102,24 @@ pub(crate) fn take_inherited_text(fd: RawFd) -> io::Result<Vec<u8>> {
 
 /// A detached copy of the mount at `path`.
 pub(crate) fn open_tree(path: &Path) -> io::Result<OwnedFd> {
-    clone_tree(path, 0)
+    clone_tree(libc::AT_FDCWD, path, 0)
+}
+
+/// Like `open_tree`, for a directory that is open. It needs no /proc.
+pub(crate) fn open_tree_of(dir: &OwnedFd) -> io::Result<OwnedFd> {
+    clone_tree(dir.as_raw_fd(), Path::new(""), libc::AT_EMPTY_PATH as libc::c_uint)
 }
 
 /// Like `open_tree`, but includes submounts.
 pub(crate) fn open_whole_tree(path: &Path) -> io::Result<OwnedFd> {
-    clone_tree(path, libc::AT_RECURSIVE as libc::c_uint)
+    clone_tree(libc::AT_FDCWD, path, libc::AT_RECURSIVE as libc::c_uint)
 }
 
-fn clone_tree(path: &Path, flags: libc::c_uint) -> io::Result<OwnedFd> {
+fn clone_tree(dir: RawFd, path: &Path, flags: libc::c_uint) -> io::Result<OwnedFd> {
     let path = c_path(path)?;
     let flags = flags | libc::OPEN_TREE_CLOEXEC | libc::OPEN_TREE_CLONE;
     // SAFETY: `path` is a NUL-terminated string that lives through the call.
-    let fd = check(unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags) })?;
+    let fd = check(unsafe { libc::syscall(libc::SYS_open_tree, dir, path.as_ptr(), flags) })?;
     // SAFETY: the kernel just gave us this descriptor.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
