@@ -1,6 +1,6 @@
 //! Takes over the groups of an earlier node process, and keeps all groups in step with the assignments.
 
-use super::{Group, Members};
+use super::{Group, Members, Occasion};
 use crate::containers::tasks::is_task;
 use crate::containers::{Host, remove};
 use nodectl_model::ids::InstanceId;
@@ -74,7 +74,8 @@ impl Host {
         self.list_sidecars(group, &process.sidecars, &assignment.instance.observed.sidecars);
 
         for (position, sidecar) in process.sidecars.iter().enumerate().filter(|(_, it)| !it.process.once) {
-            self.spawn_supervisor(group, position, sidecar, group.container_of(sidecar.name.as_str()));
+            let occasion = Occasion::Adoption(group.container_of(sidecar.name.as_str()));
+            self.spawn_supervisor(group, position, sidecar, occasion);
         }
     }
 }

@@ -24,7 +24,7 @@ use nodectl_runtime::group::FIRST_SIDECAR_ATTEMPT;
 use nodectl_runtime::{Container, Launch, State};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use supervisor::Supervisor;
+use supervisor::{Occasion, Supervisor};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
@@ -187,7 +187,8 @@ impl Host {
             earlier.stop().await;
         }
 
-        let supervisor = self.spawn_supervisor(group, position, sidecar, None).ok_or("was stopped")?;
+        let supervisor =
+            self.spawn_supervisor(group, position, sidecar, Occasion::Start).ok_or("was stopped")?;
         let result = supervisor.wait_for_start(sidecar).await;
         if result.is_err() {
             supervisor.stop().await;

@@ -34,6 +34,14 @@ pub(super) struct Supervisor {
     observed: watch::Receiver<Observed>,
 }
 
+/// The occasion of a supervisor.
+pub(super) enum Occasion {
+    /// The start of the process, whose reservation keeps backups from pausing its volumes.
+    Start,
+    /// With the sidecar's container, unless that has gone.
+    Adoption(Option<Container>),
+}
+
 struct Supervision {
     host: Host,
     group: Arc<Group>,
@@ -41,6 +49,8 @@ struct Supervision {
     sidecar: Sidecar,
     track: Track,
     was_ready: bool,
+    /// See [`Occasion::Start`].
+    is_reserved: bool,
     stop: CancellationToken,
     observed: watch::Sender<Observed>,
 }
@@ -86,16 +96,16 @@ impl Supervisor {
 }
 
 impl Host {
-    /// Starts the sidecar, or takes over its `adopted` container. `None` if the group is stopping.
+    /// Starts the sidecar, or takes over its container. `None` if the group is stopping.
     pub(super) fn spawn_supervisor(
         &self,
         group: &Arc<Group>,
         position: usize,
         sidecar: &Sidecar,
-        adopted: Option<Container>,
+        occasion: Occasion,
     ) -> Option<Supervisor> {
         let now = clock::now();
-        let track = if adopted.is_some() {
+        let track = if matches!(occasion, Occasion::Adoption(Some(_))) {
             let ready = Observed {
                 attempt: 1,
                 phase: Phase::Running,
@@ -123,21 +133,24 @@ impl Host {
             position,
             sidecar: sidecar.clone(),
             was_ready: track.ready,
+            is_reserved: matches!(occasion, Occasion::Start),
             track,
             stop: supervisor.stop.clone(),
             observed: sender,
         };
-        background::spawn(supervision.run(adopted));
+        background::spawn(supervision.run(occasion));
         Some(supervisor)
     }
 }
 
 impl Supervision {
-    async fn run(mut self, adopted: Option<Container>) {
-        match adopted {
-            Some(container) => self.follow(container).await,
-            None => self.run_attempt().await,
+    async fn run(mut self, occasion: Occasion) {
+        match occasion {
+            Occasion::Start => self.run_attempt().await,
+            Occasion::Adoption(Some(container)) => self.follow(container).await,
+            Occasion::Adoption(None) => {}
         }
+        self.is_reserved = false;
 
         // A step's track is gone after its only attempt.
         while let State::Idle { not_before } = self.track.state {
@@ -167,13 +180,13 @@ impl Supervision {
 
         // A backup's pause would not include a container that starts during it.
         let has_volume = launch.mounts.iter().any(|mount| matches!(mount.source, MountSource::Volume { .. }));
-        let _turn = match has_volume {
-            true => Some(self.host.pauses.turn.lock().await),
-            false => None,
-        };
-        if has_volume {
+        let _turn = if has_volume && !self.is_reserved {
+            let turn = self.stop.run_until_cancelled(self.host.pauses.turn.lock()).await;
             self.host.pauses.note_mount();
-        }
+            Some(turn.ok_or("it was stopped")?)
+        } else {
+            None
+        };
 
         let container =
             self.host.runtime.start_in_group(launch, &self.group.holder).await.map_err(start_failure)?;
@@ -225,7 +238,8 @@ impl Supervision {
         loop {
             let began = Instant::now();
             let answer = probe_from_inside(container, &process, Ipv4Addr::LOCALHOST).await;
-            let was_paused = self.host.paused_until(self.group.id()).is_some_and(|end| end > began);
+            let was_paused =
+                container.is_held() || self.host.paused_until(self.group.id()).is_some_and(|end| end > began);
             proved |= answer.serves();
             if !(answer.is_failure() && was_paused) {
                 let answer = self.without_secrets(answer);
