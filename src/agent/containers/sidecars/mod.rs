@@ -41,6 +41,8 @@ pub(crate) struct Group {
 struct Members {
     /// `None` in an adopted group, until a view lists its instance.
     assignment: Option<Assignment>,
+    /// The process's own container, unless it was adopted.
+    own: Option<Container>,
     /// The sidecars' containers, by attempt.
     containers: BTreeMap<u32, Container>,
     /// By the sidecar's position in its process.
@@ -208,7 +210,11 @@ impl Host {
         {
             launch::share_tmpfs(&mut launch, process);
         }
-        self.runtime.start_in_group(launch, &group.holder).await
+        launch.instance = group.id();
+
+        let container = self.runtime.start_in_group(launch, &group.holder).await?;
+        group.members().own = Some(container.clone());
+        Ok(container)
     }
 
     /// Stops the sidecars in reverse order, each by its own policy, and then removes the holder. May be repeated.
@@ -229,8 +235,9 @@ impl Host {
         group.members().is_stopping = true;
         group.abandoned.cancel();
         // It runs only if the holder was lost.
-        if let Some(app) = self.running(group.id()) {
-            app.kill().await;
+        let own = group.members().own.take();
+        if let Some(own) = own.or_else(|| self.running(group.id())) {
+            own.kill().await;
         }
 
         let supervisors: Vec<Supervisor> = group.members().supervisors.values().rev().cloned().collect();
