@@ -11,7 +11,7 @@ use nodectl_base::outbound::{self, names};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::routes::internal::app_of_full_name;
-use nodectl_model::routes::policy::Requester;
+use nodectl_model::routes::policy::{Requester, Source};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -83,7 +83,7 @@ impl Destinations {
 
     fn app_call(&self, host: &str, port: u16) -> Option<Call> {
         let (_, app) = self.forge_app.as_ref().filter(|(named, _)| named.eq_ignore_ascii_case(host))?;
-        Call::to_host(host, port, Requester::of_app(app))
+        Call::to_host(host, port, Requester::Deploy(Source::of_app(app)))
     }
 
     /// Keeps only the exemptions of `host`, so that a third party cannot redirect to the others.

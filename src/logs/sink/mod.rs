@@ -99,9 +99,9 @@ pub struct Sink {
     pub created_ms: u64,
     /// Unset in sinks that version 0.3 added. Their receivers get JSON, and may acknowledge bytes they cannot read.
     pub prefers_protobuf: bool,
-    /// The app that receives the lines, as `APP` or `APP.TENANT`. It is derived from the URL, and not stored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub collector: Option<String>,
+    /// For a sink that is an app: the apps of all such sinks, as `APP` or `APP.TENANT`. Derived, and not stored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub collectors: Vec<String>,
     /// See [`Sink::for_spans`].
     #[serde(skip)]
     pub is_for_spans: bool,
@@ -138,7 +138,7 @@ impl Sink {
 
     /// Whether shipping the app's output would loop: a collector that prints what it receives would get it again.
     fn would_loop(&self, name: &str) -> bool {
-        self.collector.as_deref() == Some(name) && self.app.is_none()
+        self.app.is_none() && self.collectors.iter().any(|collector| collector == name)
     }
 
     /// `name` is `APP` or `APP.TENANT`.

@@ -41,7 +41,9 @@ struct Request {
     user_agent: Option<String>,
     request_id: Option<String>,
     release: Option<u64>,
+    /// For a gRPC call, the HTTP status that `grpc_status` stands for.
     status: i64,
+    grpc_status: Option<i64>,
     duration_ms: f64,
     cause: Option<String>,
 }
@@ -81,6 +83,7 @@ pub(super) fn of_record(record: &Record) -> Option<Span> {
     let mut attributes: Vec<_> =
         texts.into_iter().filter_map(|(key, text)| Some((key, Attribute::Text(text?)))).collect();
     attributes.push(("http.response.status_code", Attribute::Integer(request.status)));
+    attributes.extend(request.grpc_status.map(|code| ("rpc.grpc.status_code", Attribute::Integer(code))));
 
     let duration_nanos = (request.duration_ms * 1e6).round() as u64;
     Some(Span {

@@ -184,7 +184,7 @@ fn a_collector_gets_its_own_output_only_if_the_sink_names_it() {
         node.collect(app);
     }
 
-    let all = Sink { collector: Some("otel.ops".into()), ..sink() };
+    let all = Sink { collectors: vec!["otel.ops".into()], ..sink() };
     assert_eq!(take(&mut Outbox::open(node.archive.clone(), all.clone()), 1000), ["otel"]);
     let own = Sink { tenant: Some("ops".into()), app: Some("otel".into()), ..all };
     assert_eq!(take(&mut Outbox::open(node.archive.clone(), own), 1000), ["otel.ops"]);

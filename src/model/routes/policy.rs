@@ -86,8 +86,11 @@ pub struct Source {
 pub enum Requester {
     /// A setting of the whole cluster, which reaches every app.
     Cluster,
-    /// A setting of a tenant or of one app, which reaches what their containers may.
+    /// An owner's setting for a tenant or one app, which reaches what their containers may. It declares the app that
+    /// it names, as `depends_on` does.
     Tenant(Source),
+    /// The address of a repository or an image. It declares nothing, because a deployer may have no role in the callee.
+    Deploy(Source),
 }
 
 /// The rule that denies a connection.
@@ -129,35 +132,46 @@ impl Caller {
 
 impl Requester {
     pub fn of_tenant(tenant: TenantName) -> Self {
-        Self::Tenant(Source { tenant, app: None })
+        Self::Tenant(Source::of_tenant(tenant))
     }
 
-    pub fn of_app(app: &AppKey) -> Self {
-        Self::Tenant(Source { tenant: app.tenant.clone(), app: Some(app.app.clone()) })
-    }
-
-    /// The identity of its connections to `callee`. A setting that names an app declares it, as `depends_on` does.
+    /// The identity of its connections to `callee`.
     pub fn caller_of(&self, callee: &AppKey) -> Caller {
         let Source { tenant, app } = match self {
             Self::Cluster => Source { tenant: callee.tenant.clone(), app: None },
-            Self::Tenant(source) => source.clone(),
+            Self::Tenant(source) | Self::Deploy(source) => source.clone(),
         };
-        Caller { app, depends_on: [callee.clone()].into(), ..Caller::of_tenant(tenant) }
+        let mut caller = Caller { app, ..Caller::of_tenant(tenant) };
+        if !matches!(self, Self::Deploy(_)) {
+            caller.depends_on.insert(callee.clone());
+        }
+        caller
     }
 
     /// Checks a connection to `callee`, which has `policy`.
     ///
     /// # Errors
-    /// The remedy, which does not reveal whether `callee` exists.
+    /// The remedy, which does not reveal whether an app of another tenant exists.
     pub fn check(&self, callee: &AppKey, policy: &CallerPolicy) -> Result<(), String> {
-        let Self::Tenant(source) = self else { return Ok(()) };
+        let (Self::Tenant(source) | Self::Deploy(source)) = self else { return Ok(()) };
         let AppKey { tenant, app } = callee;
-        policy.check(&self.caller_of(callee), callee).map_err(|_| {
-            format!(
+        policy.check(&self.caller_of(callee), callee).map_err(|refusal| match refusal {
+            Refusal::NotAllowed => format!(
                 "{tenant}/{app} is in another tenant and does not allow connections from {source}; an owner of \
                  {tenant} can run `nodectl network allow {app} --from {source} --tenant {tenant}`"
-            )
+            ),
+            _ => format!("{tenant}/{app} accepts only declared callers, so it cannot serve a repository or an image"),
         })
+    }
+}
+
+impl Source {
+    pub fn of_tenant(tenant: TenantName) -> Self {
+        Self { tenant, app: None }
+    }
+
+    pub fn of_app(app: &AppKey) -> Self {
+        Self { tenant: app.tenant.clone(), app: Some(app.app.clone()) }
     }
 }
 

@@ -18,7 +18,7 @@ use nodectl_model::cluster::services::LOG_SINKS as SINKS;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::{AppName, NameError, TenantName};
 use nodectl_model::routes::internal::app_of_full_name;
-use nodectl_model::routes::policy::Requester;
+use nodectl_model::routes::policy::{Requester, Source};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
 use nodectl_proto::v1::node_logs_client::NodeLogsClient;
@@ -45,7 +45,7 @@ impl Api {
         if !request.app.is_empty() {
             let app = scope.app(&state, &request.app)?;
             sink.app = Some(app.key.app.to_string());
-            requester = Requester::of_app(&app.key);
+            requester = Requester::Tenant(Source::of_app(&app.key));
         } else if !scope.tenant.is_default() {
             requester = Requester::of_tenant(scope.tenant.clone());
         }
@@ -222,10 +222,18 @@ pub(super) fn active(state: &ClusterState, vault: &Vault) -> Vec<(Sink, Endpoint
     let opened = sinks.filter_map(|sink| {
         let secret = vault.open_setting(state, &format!("{SINKS}{}", sink.name)).ok()?;
         let endpoint: Endpoint = serde_json::from_slice(secret.expose()).ok()?;
-        let collector = app_of_full_name(&endpoint.host).map(|app| app.dotted());
-        Some((Sink { collector, ..sink }, endpoint))
+        Some((sink, endpoint))
     });
-    opened.collect()
+    let mut active: Vec<(Sink, Endpoint)> = opened.collect();
+
+    let collector_of = |endpoint: &Endpoint| app_of_full_name(&endpoint.host).map(|app| app.dotted());
+    let collectors: Vec<String> = active.iter().filter_map(|(_, endpoint)| collector_of(endpoint)).collect();
+    for (sink, endpoint) in &mut active {
+        if collector_of(endpoint).is_some() {
+            sink.collectors.clone_from(&collectors);
+        }
+    }
+    active
 }
 
 fn to_wire(sink: Sink, nodes: Vec<v1::LogSinkStatus>) -> v1::LogSink {

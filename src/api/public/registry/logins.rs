@@ -9,7 +9,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
-use nodectl_model::routes::policy::Requester;
+use nodectl_model::routes::policy::{Requester, Source};
 use nodectl_proto::v1;
 use tokio_util::sync::CancellationToken;
 
@@ -74,7 +74,7 @@ impl Api {
         let endpoint = Endpoint {
             credentials: Some(credentials.clone()),
             login_scope: Some(scope.clone()),
-            requester: Some(Requester::of_tenant(tenant.clone())),
+            requester: Some(Requester::Deploy(Source::of_tenant(tenant.clone()))),
             ..anonymous
         };
         let cancel = CancellationToken::new();

@@ -12,7 +12,7 @@ use nodectl_model::cluster::records::{Owner, Unreadable};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_model::routes::internal::app_of_full_name;
-use nodectl_model::routes::policy::Requester;
+use nodectl_model::routes::policy::{Requester, Source};
 use nodectl_proto::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -126,7 +126,7 @@ impl Api {
         host: &str,
         repository: &str,
     ) -> Result<Endpoint, Fault> {
-        let requester = Some(Requester::of_tenant(tenant.clone()));
+        let requester = Some(Requester::Deploy(Source::of_tenant(tenant.clone())));
         self.with_login(state, tenant, Endpoint { requester, ..anonymous_endpoint(state, host)? }, repository)
     }
 

@@ -44,7 +44,7 @@ impl ClusterState {
         let (below, app) = name.split_at(name.rfind('.').map_or(0, |dot| dot + 1));
         let tenant = match requester {
             Requester::Cluster => TenantName::default_tenant(),
-            Requester::Tenant(source) => source.tenant.clone(),
+            Requester::Tenant(source) | Requester::Deploy(source) => source.tenant.clone(),
         };
 
         let key = AppKey { tenant, app: AppName::new(app).ok()? };

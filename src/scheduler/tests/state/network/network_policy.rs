@@ -251,6 +251,10 @@ fn a_host_stands_for_an_app_only_if_the_requester_may_call_it() {
         };
         assert!(outcome.starts_with(expected), "{from} to {host}: {outcome}");
     }
+
+    let deployer = Requester::Deploy(Source::of_app(&key("shop")));
+    let refusal = world.state.full_internal_name(&deployer, full, 80).unwrap_err();
+    assert!(refusal.contains("accepts only declared callers"), "{refusal}");
 }
 
 #[test]
