@@ -211,6 +211,32 @@ def drain(browser):
     shell("await 42 nodectl db connect main -Atc 'TABLE orders'")
 
 
+def queue(browser):
+    services.valkey_image()
+    shell("""nodectl db add valkey jobs --image valkey:9; nodectl db switchover jobs
+        nodectl db connect jobs RPUSH mail a b c""")
+    browser.open("databases/jobs")
+    roles = "[1, 2, 3].map((slot) => $(`#member-${slot}`).cells[1].innerText)"
+    browser.until(f"return {roles}.sort().join() === 'primary,standby,standby'")
+    browser.act("databases/jobs", "backup-run")
+    shell("await ' ok ' nodectl backups show jobs")
+
+    shell("""cat >~/mailer.toml <<'END'
+        app = "mailer"
+        image = "valkey:9"
+        databases = ["jobs"]
+        [process.worker]
+        command = ["sleep", "9000"]
+        stop.signal = "KILL"
+        autoscale = { max = 3, command = ["sh", "-c", "valkey-cli -u $REDIS_URL LLEN mail"], target = 2, interval = "1s" }
+END
+        nodectl deploy -f ~/mailer.toml""")
+    browser.open("apps/mailer")
+    browser.sees("its command prints 3, for a target of 2 each", within="#scaling-worker")
+    shell("nodectl db connect jobs SET mail text")
+    browser.sees("WRONGTYPE", within="#scaling-worker")
+
+
 # The function of the manual's tests that starts the cluster, and the cases that share it.
 CLUSTERS = {
     "one_node": [
@@ -236,5 +262,5 @@ CLUSTERS = {
         busy_server,
         single_sign_on,
     ],
-    "three_nodes": [drain, recovery.lost_node],
+    "three_nodes": [queue, drain, recovery.lost_node],
 }
