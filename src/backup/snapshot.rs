@@ -13,6 +13,8 @@ pub(crate) const DUMP: &str = "dump";
 
 const CONSISTENCY_TAG: &str = "consistency";
 const PAUSE_TAG: &str = "pause-ms";
+/// The digest of the volume's listing: see `capture/parent.rs`.
+pub(crate) const LISTING_TAG: &str = "listing";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
@@ -76,6 +78,7 @@ impl Snapshot {
         let mut labels: BTreeMap<_, _> = file.tags.iter().map(split).collect();
         let consistency = labels.remove(CONSISTENCY_TAG).unwrap_or_default();
         let pause_ms = labels.remove(PAUSE_TAG).and_then(|text| text.parse().ok());
+        labels.remove(LISTING_TAG);
 
         Self {
             id: file.id.to_hex().to_string(),

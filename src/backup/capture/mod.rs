@@ -5,8 +5,11 @@
 //! 3. Otherwise copy the changing files aside (`staging.rs`), pause the writers, list the volume, update the
 //!    copies and resume. The backup is that listing, with content from the draft and the copies.
 //! 4. If that needs too long a pause or too much space, read the files as they are, and say so.
+//!
+//! `parent.rs` skips all of that for volumes that have not changed since their last backup.
 
 mod online;
+mod parent;
 mod staging;
 pub(crate) mod stream;
 
@@ -15,11 +18,12 @@ use crate::check::TreeChecker;
 use crate::error::{Error, Result};
 use crate::key::hash;
 use crate::repository::{Repository, Session};
-use crate::snapshot::{self, Consistency, Snapshot};
+use crate::snapshot::{self, Consistency, LISTING_TAG, Snapshot};
 use crate::walk::{Attributes, Found, fingerprint, walk_without};
 use nodectl_base::tree::settle::{self, Cutoff};
+use parent::Parent;
 use rustic_core::jiff::{Timestamp, tz::TimeZone};
-use rustic_core::repofile::{SnapshotFile, SnapshotId};
+use rustic_core::repofile::SnapshotFile;
 use rustic_core::{FileType, TreeId};
 use staging::{ENTRIES_MAX, Round, Staging};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +108,7 @@ pub fn back_up(
     options: &Options,
     writers: &mut dyn Writers,
 ) -> Result<(Vec<Snapshot>, Vec<String>)> {
-    let mut volumes = sources.iter().map(Volume::upload_draft).collect::<Result<Vec<_>>>()?;
+    let mut volumes = sources.iter().map(Volume::open).collect::<Result<Vec<_>>>()?;
     let mut moment = Moment {
         time: Timestamp::now(),
         consistency: Consistency::Live,
@@ -112,12 +116,23 @@ pub fn back_up(
         warning: None,
     };
 
+    let mut are_as_before = true;
+    for volume in &volumes {
+        are_as_before = are_as_before && volume.equals_parent()?;
+    }
+    if are_as_before {
+        volumes.iter_mut().for_each(Volume::repeat_parent);
+    } else {
+        volumes.iter_mut().try_for_each(Volume::upload_draft)?;
+        moment.time = Timestamp::now();
+    }
+
     let are_running = writers.are_running();
     let mut is_unchanged = true;
     for volume in &volumes {
         is_unchanged = is_unchanged
             && (volume.stamps_mapped_writes || !are_running)
-            && volume.draft.matches(&volume.root)?;
+            && (are_as_before || volume.draft.matches(&volume.root)?);
     }
 
     if is_unchanged {
@@ -348,29 +363,63 @@ struct Volume<'a> {
     draft: Draft,
     /// The parent's directories, which were checked before the first upload.
     whole_trees: BTreeSet<TreeId>,
+    parent: Option<Parent>,
     /// The latest upload.
     snapshot: SnapshotFile,
+    /// The digest of the volume's listing, while the latest upload has exactly those files.
+    listing: Option<String>,
 }
 
 impl<'a> Volume<'a> {
-    fn upload_draft(source: &'a Source) -> Result<Self> {
+    fn open(source: &'a Source) -> Result<Self> {
         let root = Arc::new(File::open(&source.directory).map_err(Error::file("read", &source.directory))?);
         let (session, store_damage) = source.repository.prepare_backup()?;
-        let (parent, whole_trees) = find_parent(&session)?.unzip();
-        let whole_trees = whole_trees.unwrap_or_default();
+        let (parent, whole_trees) = Parent::find(&session)?.unzip();
+        Ok(Self {
+            source,
+            stamps_mapped_writes: settle::stamps_mapped_writes(&root),
+            root,
+            session,
+            store_damage,
+            draft: Draft::default(),
+            whole_trees: whole_trees.unwrap_or_default(),
+            parent,
+            snapshot: SnapshotFile::default(),
+            listing: None,
+        })
+    }
 
-        let cutoff = flush(&root)?;
-        let draft = Draft { excluded: source.excluded.clone(), ..Draft::default() };
-        let listing = draft.walk(&root);
+    fn equals_parent(&self) -> Result<bool> {
+        match &self.parent {
+            Some(parent) if self.stamps_mapped_writes && self.source.dump.is_none() => {
+                parent.has_listing(walk_without(&self.root, self.source.excluded.clone()))
+            }
+            _ => Ok(false),
+        }
+    }
+
+    fn repeat_parent(&mut self) {
+        if let Some(parent) = self.parent.take() {
+            self.listing = parent.listing().map(str::to_owned);
+            self.snapshot = parent.into_repetition();
+        }
+    }
+
+    fn upload_draft(&mut self) -> Result<()> {
+        let cutoff = flush(&self.root)?;
+        let draft = Draft { excluded: self.source.excluded.clone(), ..Draft::default() };
+        let listing = draft.walk(&self.root);
         let draft = Arc::new(Mutex::new(draft));
         let shared = draft.clone();
         let add = move |found| shared.lock().expect("no panic while it is held").add(found, cutoff);
         let items = listing.filter_map(move |found| found.and_then(&add).transpose());
-        let snapshot = archive::upload(&session, Box::new(items), source.dump.as_deref(), parent)?;
+        let dump = self.source.dump.as_deref();
+        let parent = self.parent.as_ref().map(Parent::id);
+        self.snapshot = archive::upload(&self.session, Box::new(items), dump, parent)?;
 
-        let draft = std::mem::take(&mut *draft.lock().expect("no panic while it is held"));
-        let stamps_mapped_writes = settle::stamps_mapped_writes(&root);
-        Ok(Self { source, root, stamps_mapped_writes, session, store_damage, draft, whole_trees, snapshot })
+        self.draft = std::mem::take(&mut *draft.lock().expect("no panic while it is held"));
+        self.listing = dump.is_none().then(|| parent::name_listing(&self.draft.digest));
+        Ok(())
     }
 
     fn tree(&self) -> Tree<'_> {
@@ -399,6 +448,7 @@ impl<'a> Volume<'a> {
 
     fn upload(&mut self, items: archive::Items) -> Result<()> {
         self.draft = Draft::default();
+        self.listing = None;
         self.snapshot =
             archive::upload(&self.session, items, self.source.dump.as_deref(), Some(self.snapshot.id))?;
         Ok(())
@@ -438,29 +488,15 @@ impl<'a> Volume<'a> {
             consistency => consistency,
         };
         snapshot::tag(&mut file, &self.source.labels, consistency, moment.pause);
+        if let Some(listing) = &self.listing {
+            file.tags.add(format!("{LISTING_TAG}={listing}"));
+        }
 
         let content = self.source.repository.key.encrypt_json(&file);
         file.id = hash(&content).into();
         self.session.0.write(FileType::Snapshot, &file.id, &[content.into()])?;
         Ok(Snapshot { uploaded_bytes: self.session.0.uploaded_bytes(), ..Snapshot::of(&file) })
     }
-}
-
-/// The newest snapshot with its directories, if its stamps can be trusted. It must be whole, because rustic_core reuses its
-/// directories without looking for them.
-fn find_parent(session: &Session) -> Result<Option<(SnapshotId, BTreeSet<TreeId>)>> {
-    let snapshots = match session.repository().snapshot_files() {
-        Err(Error::Unavailable { .. }) => return Ok(None),
-        files => files?.readable,
-    };
-    let Some(newest) = snapshots.iter().rfind(|file| Snapshot::of(file).consistency.is_some()) else {
-        return Ok(None);
-    };
-
-    let indexed = session.run(session.open()?.to_indexed())?;
-    let mut checker = TreeChecker::new(session, &indexed);
-    let is_whole = checker.find_damage(newest.tree)?.is_none();
-    Ok(is_whole.then(|| (newest.id, checker.into_whole())))
 }
 
 /// Settles every file that has not changed since the cutoff.

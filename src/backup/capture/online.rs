@@ -1,7 +1,8 @@
 //! Backs up a running Postgres database without a pause. Its files are read as they change, and the WAL that
 //! was written meanwhile is added, so that the snapshot starts by itself.
 
-use super::{Draft, Moment, Source, Volume, find_parent};
+use super::parent::Parent;
+use super::{Draft, Moment, Source, Volume};
 use crate::archive::{self, Content, Item, Items};
 use crate::error::{Error, Result};
 use crate::postgres::data::{LABEL, WAL};
@@ -34,11 +35,11 @@ impl Repository {
         stop: impl FnOnce() -> Result<BackupEnd>,
     ) -> Result<(Snapshot, Option<String>)> {
         let (session, store_damage) = self.prepare_backup()?;
-        let (parent, whole_trees) = find_parent(&session)?.unzip();
+        let (parent, whole_trees) = Parent::find(&session)?.unzip();
         let cutoff = Cutoff::take();
         let items =
             data.entries().filter_map(move |found| found.and_then(|it| to_item(it, cutoff)).transpose());
-        let files = archive::upload(&session, Box::new(items), None, parent)?;
+        let files = archive::upload(&session, Box::new(items), None, parent.as_ref().map(Parent::id))?;
 
         // A second upload, since rustic_core lists ahead of its reads, and all reads must precede the stop.
         let (end, data) = (stop()?, Arc::new(data));
@@ -68,6 +69,8 @@ impl Repository {
             stamps_mapped_writes: false,
             session,
             store_damage,
+            parent,
+            listing: None,
             draft: Draft::default(),
             whole_trees: whole_trees.unwrap_or_default(),
             snapshot: SnapshotFile { tree, ..files },

@@ -288,3 +288,28 @@ fn restore_needs_an_empty_directory_and_a_known_snapshot() {
     assert!(restore("latest", &fixture.volume).unwrap_err().to_string().contains("not empty"));
     assert_eq!(restore(&snapshot.id[..8], &fixture.home.path().join("absent")).unwrap().id, snapshot.id);
 }
+
+#[test]
+fn unchanged_volume_repeats_its_snapshot_and_any_change_ends_that() {
+    let fixture = Fixture::new();
+    fixture.write("dir/file", "first");
+    let first = fixture.back_up();
+    let packs = fixture.stored("data");
+
+    let second = fixture.back_up();
+    assert_ne!(second.id, first.id);
+    assert_eq!((second.files, second.size_bytes, &second.labels), (1, 5, &first.labels));
+    assert_eq!(fixture.stored("data"), packs);
+    assert_eq!(fs::read_to_string(fixture.restore(&second).join("dir/file")).unwrap(), "first");
+
+    // Only its time of change tells this file from the first.
+    let path = fixture.volume.join("dir/file");
+    let modified = path.metadata().unwrap().modified().unwrap();
+    fs::write(&path, "other").unwrap();
+    File::open(&path).unwrap().set_modified(modified).unwrap();
+    assert_eq!(fs::read_to_string(fixture.restore(&fixture.back_up()).join("dir/file")).unwrap(), "other");
+
+    let without_dir = Source { excluded: vec!["dir".into()], ..fixture.source() };
+    assert_eq!(back_up(&[without_dir], &fixture.options(), &mut NoWriters).unwrap().0[0].files, 0);
+    fixture.check_with_restic();
+}
