@@ -47,8 +47,9 @@ pub(super) fn complete(
             _ => declared,
         },
         "DatabaseArchives/Restore" | "DatabaseArchives/Fork" => {
-            let at_us = decode::<v1::CopyDatabaseRequest>(message)?.at_us;
-            declared.with_all(at_us.map(|at_us| format!("as of {}", format_time(at_us / 1000, "UTC"))))
+            let v1::CopyDatabaseRequest { at_us, mask, .. } = decode(message)?;
+            let time = at_us.map(|at_us| format!("as of {}", format_time(at_us / 1000, "UTC")));
+            declared.with_all(time).with_all(mask.map(|_| "masked"))
         }
         "Edits/AddDomain" | "Edits/RemoveDomain" => with_domains(declared, decode(message)?),
         "Instances/Exec" => match decode::<v1::ExecInput>(message)?.input {
