@@ -3,8 +3,8 @@ global:
 
 scrape_configs:
   - job_name: nodectl
-    authorization: { credentials_file: /run/secrets/metrics-token }
+    authorization: { type: Bearer, credentials_file: /run/secrets/metrics-token }
     http_sd_configs:
       - url: http://api.nodectl.internal/metrics/targets
         refresh_interval: 15s
-        authorization: { credentials_file: /run/secrets/metrics-token }
+        authorization: { type: Bearer, credentials_file: /run/secrets/metrics-token }
