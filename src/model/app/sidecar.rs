@@ -23,6 +23,8 @@ pub struct Sidecar {
     /// With `once`, it is a step that must succeed before each start. It has no mounts or sidecars of its own.
     pub process: ProcessSpec,
     pub mounts: Vec<SharedMount>,
+    /// The names of the app's variables that it gets although it has an image of its own.
+    pub inherited: Vec<String>,
     /// Whether it also runs beside jobs, release commands and one-off commands.
     pub joins_tasks: bool,
     /// Only of a step; `None` is [`DEFAULT_STEP_TIMEOUT`].
@@ -64,6 +66,13 @@ pub struct SidecarStatus {
     pub last_exit: Option<Exit>,
     /// The result of a failing health check, or empty.
     pub message: String,
+}
+
+impl Sidecar {
+    /// Whether it gets this variable of the app.
+    pub fn inherits(&self, variable: &str) -> bool {
+        self.image.is_none() || self.inherited.iter().any(|name| name == variable)
+    }
 }
 
 impl SidecarImage {

@@ -9,7 +9,7 @@ use std::process::Output;
 const SHOP: &str = r#"
 app = "shop"
 image = "shop:1"
-env.OF_APP = "yes"
+env = { PRIVATE = "no", SHARED = "yes" }
 
 [process.web]
 port = 8080
@@ -22,6 +22,7 @@ stop.signal = "TERM"
 image = "proxy:1"
 command = ["/bin/serve", "proxy", "5432"]
 port = 5432
+inherit = ["SHARED"]
 mounts = ["data", "/run/shared"]
 stop.signal = "TERM"
 tasks = true
@@ -37,7 +38,7 @@ once = true
 const SERVE: &str = r#"#!/bin/sh
 trap 'echo $1-stop >>/data/order; exit' TERM
 echo $1 >>/data/order
-echo "$1 sees '$OF_APP'"
+echo "$1 sees $PRIVATE$SHARED"
 echo $1 >/www/name
 httpd -p $2 -h /www
 until [ -e /crash ]; do sleep 0.05; done
@@ -83,7 +84,7 @@ fn containers_of_an_instance_share_a_network_that_outlasts_each_of_them_and_the_
         let deployed = deploy(&node, SHOP);
         assert!(deployed.status.success(), "{deployed:?}");
         assert_eq!(in_app(&node, "echo kept >/run/shared/file; cat /data/order"), "proxy\nstep\napp\n");
-        assert_eq!(node.ok(&["logs", "shop", "--sidecar", "proxy"]), "proxy sees ''\n");
+        assert_eq!(node.ok(&["logs", "shop", "--sidecar", "proxy"]), "proxy sees yes\n");
 
         node.kill();
         node.start_again(&[]);

@@ -96,8 +96,8 @@ fn as_process(owner: &Assignment, of_owner: &ProcessSpec, sidecar: &Sidecar) -> 
     let spec = Arc::make_mut(&mut release.spec);
     spec.processes.insert(owner.instance.process.clone(), process);
     if let Some(image) = &sidecar.image {
-        spec.env.clear();
-        spec.secrets.clear();
+        spec.env.retain(|name, _| sidecar.inherits(name));
+        spec.secrets.retain(|name, _| sidecar.inherits(name));
         spec.images.clone_from(&image.platforms);
         let digest = image.digest.clone();
         release.image =

@@ -6,7 +6,7 @@ pub mod database_url;
 pub mod passwords;
 pub mod private_values;
 
-use super::AppSpec;
+use super::{AppSpec, ProcessSpec};
 use crate::ids::{AppKey, ProcessName, SecretName, TenantName};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -179,12 +179,12 @@ impl AppSpec {
             secrets.extend(container.secret_files.iter().map(|file| &file.secret));
         }
 
-        let with_own_image = process.sidecars.iter().filter(|sidecar| sidecar.image.is_none());
-        for container in with_own_image.map(|sidecar| &sidecar.process).chain([process]) {
-            let is_hidden =
-                |name: &String| container.env.contains_key(name) || container.secrets.contains_key(name);
-            secrets
-                .extend(self.secrets.iter().filter(|(name, _)| !is_hidden(name)).map(|(_, secret)| secret));
+        for (name, secret) in &self.secrets {
+            let is_visible = |it: &ProcessSpec| !it.env.contains_key(name) && !it.secrets.contains_key(name);
+            let mut heirs = process.sidecars.iter().filter(|sidecar| sidecar.inherits(name));
+            if is_visible(process) || heirs.any(|sidecar| is_visible(&sidecar.process)) {
+                secrets.insert(secret);
+            }
         }
         secrets
     }

@@ -59,6 +59,7 @@ fn sidecar(sidecar: &Sidecar) -> Table {
 
     let settings = write(&sidecar.process).0.into_iter();
     table.0.extend(settings.filter(|(key, _)| SIDECAR_KEYS.known.contains(&key.as_str())));
+    table.put_filled("inherit", Value::texts(&sidecar.inherited));
     table.put_filled("mounts", Value::texts(sidecar.mounts.iter().map(shared_mount)));
     table.put_some("timeout", sidecar.timeout);
     table.put_unless("tasks", sidecar.joins_tasks, false);

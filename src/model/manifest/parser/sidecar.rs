@@ -24,6 +24,7 @@ pub(crate) const SIDECAR_KEYS: Keys = Keys {
         "init",
         "read_only",
         "env",
+        "inherit",
         "secrets",
         "files",
         "mounts",
@@ -101,7 +102,22 @@ fn read_one(section: &Section<'_>, owner: &ProcessSpec) -> Option<Sidecar> {
     });
     let mounts = section.get("mounts").map(|field| read_mounts(&field, owner, &process)).unwrap_or_default();
     let joins_tasks = section.get("tasks").and_then(|field| field.boolean()).unwrap_or(false);
-    Some(Sidecar { name, image, process, mounts, joins_tasks, timeout })
+    let inherited =
+        section.get("inherit").map(|field| read_inherited(&field, image.is_some())).unwrap_or_default();
+    Some(Sidecar { name, image, process, mounts, inherited, joins_tasks, timeout })
+}
+
+fn read_inherited(field: &Field<'_>, has_image: bool) -> Vec<String> {
+    if !has_image {
+        field.fail(
+            "applies only with an image: in the app's image, a sidecar gets all of the app's variables",
+        );
+    }
+    let names = field.strings("names of the app's variables", "[\"DATABASE_URL\"]").unwrap_or_default();
+    if let Some(name) = names.iter().find(|name| crate::app::config::check_name(name).is_err()) {
+        field.fail(format_args!("has {name:?}, which is not the name of a variable"));
+    }
+    names
 }
 
 fn read_image(field: &Field<'_>) -> Option<SidecarImage> {

@@ -25,6 +25,8 @@ fn mistakes_in_a_sidecar_are_named() {
         ("{ image = 'a:1' }, { image = 'b/a:2' }", "two sidecars named a"),
         ("{ image = 'a', port = 1 }, { image = 'b', port = 1 }", "also that of sidecar a"),
         ("{ image = 'a', once = true, port = 1 }", "cannot be combined with once"),
+        ("{ name = 'a', command = 'a', inherit = ['A'] }", "applies only with an image"),
+        ("{ image = 'a', inherit = ['A=1'] }", "not the name of a variable"),
         ("{ image = 'a', timeout = '1m' }", "applies only with once"),
         ("{ image = 'a', health = '/up' }", "needs the sidecar's port"),
         ("{ image = 'a', mounts = ['/etc'] }", "the process has no such mount"),
@@ -69,6 +71,16 @@ fn instance_receives_the_secrets_of_its_sidecars() {
     let names: Vec<&str> = spec.secrets_of(&web()).into_iter().map(|secret| secret.name.as_str()).collect();
 
     assert_eq!(names, ["file", "key"]);
+}
+
+#[test]
+fn instance_receives_a_secret_that_only_its_sidecar_inherits() {
+    for (inherit, count) in [("[]", 0), ("['URL']", 1)] {
+        let spec = spec(&format!(
+            "env.URL = 'localhost'\nsidecar = [{{ image = 'a', inherit = {inherit} }}]\n[env]\nURL = {{ secret = 'url' }}"
+        ));
+        assert_eq!(spec.secrets_of(&web()).len(), count, "{inherit}");
+    }
 }
 
 #[test]

@@ -39,6 +39,7 @@ impl From<&Sidecar> for v1::Sidecar {
             once: process.once,
             timeout_ms: sidecar.timeout.map(millis),
             joins_tasks: sidecar.joins_tasks,
+            inherited: sidecar.inherited.clone(),
         }
     }
 }
@@ -71,6 +72,7 @@ impl TryFrom<v1::Sidecar> for Sidecar {
             mounts: mounts
                 .map(|v1::SharedMount { source, path, read_only }| SharedMount { source, path, read_only })
                 .collect(),
+            inherited: wire.inherited,
             joins_tasks: wire.joins_tasks,
             timeout: wire.timeout_ms.map(Duration::from_millis),
         })
