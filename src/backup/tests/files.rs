@@ -313,3 +313,20 @@ fn unchanged_volume_repeats_its_snapshot_and_any_change_ends_that() {
     assert_eq!(back_up(&[without_dir], &fixture.options(), &mut NoWriters).unwrap().0[0].files, 0);
     fixture.check_with_restic();
 }
+
+/// The expected values are those of the published rustic_cdc 0.3.1. Other chunks would upload every large file again.
+#[test]
+fn patched_rolling_hash_cuts_where_the_published_one_does() {
+    use rustic_cdc::{Rabin64, RollingHash64};
+
+    let mut rabin = Rabin64::new_with_polynom(6, &0x003D_A335_8B4D_C173);
+    let mut cuts = Vec::new();
+    for position in 0..2_000_000_u64 {
+        rabin.slide((position.wrapping_mul(position).wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8);
+        if position >= 64 && rabin.hash.trailing_zeros() >= 18 {
+            cuts.push(position);
+        }
+    }
+    assert_eq!(cuts, [65_942, 181_949, 1_336_715, 1_477_803, 1_521_219, 1_587_734, 1_654_593, 1_697_774]);
+    assert_eq!(rabin.hash, 0xA_465C_54C5_A53A);
+}
