@@ -3,6 +3,7 @@
 mod access;
 mod by_request;
 mod errors;
+mod joined;
 mod nodes;
 mod redact;
 mod request;
@@ -30,6 +31,7 @@ impl v1::logs_server::Logs for Api {
         &self,
         request: Request<v1::SearchLogsRequest>,
     ) -> Result<Response<Self::SearchStream>, Status> {
+        let joins_lines = request.get_ref().joins_lines;
         let plan = self.plan_log_search(request.into_inner()).await?;
         if self.host.log_archive().is_none() {
             return Err(Status::unimplemented("this server has no log archive"));
@@ -38,10 +40,14 @@ impl v1::logs_server::Logs for Api {
         let redactor = Redactor::for_viewer(self, &plan.app);
         let matcher = plan.query.pattern.compile().map_err(crate::peer::logs::to_fault)?;
         let replies = self.until_stopped(search::start(self.clone(), plan));
-        Ok(Response::new(match redactor {
+        let mut replies = match redactor {
             Some(redactor) => redactor.hide_in_search(replies, matcher),
             None => replies,
-        }))
+        };
+        if joins_lines {
+            replies = Box::pin(futures_util::TryStreamExt::map_ok(replies, joined::join_lines));
+        }
+        Ok(Response::new(replies))
     }
 
     async fn find_request(

@@ -296,7 +296,9 @@ impl Search {
             }
 
             while let Some(line) = merge.pop() {
-                if surplus.admits(line.target.split_once('/').unwrap_or_default().1, line.instance) {
+                if tail.is_none()
+                    || surplus.admits(line.target.split_once('/').unwrap_or_default().1, line.instance)
+                {
                     (sent, bytes) = (sent + 1, bytes + line.line.len() + LINE_OVERHEAD);
                     self.reply.lines.push(line);
                 }

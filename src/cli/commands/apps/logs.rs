@@ -367,21 +367,25 @@ impl<'a> Printer<'a> {
         let label = entry.target.split_once('/').map_or(entry.target.as_str(), |(_, label)| label);
         let place = self.place(label);
 
+        let mut prefix = String::new();
         if self.labels.len() > 1 || self.label_prefix.is_some() {
             let app = self.label_prefix.as_deref().unwrap_or_default();
-            let prefix = format!("{app}{label:<width$} |", width = self.width);
-            self.text.push_str(&paint.rotate(place, &prefix));
-            self.text.push(' ');
+            prefix.push_str(&paint.rotate(place, &format!("{app}{label:<width$} |", width = self.width)));
+            prefix.push(' ');
         }
 
         if self.timestamps {
             let at = units::rfc3339(entry.at_unix_nanos / 1_000_000);
-            self.text.push_str(&paint.paint(Tone::Dim, &at));
-            self.text.push(' ');
+            prefix.push_str(&paint.paint(Tone::Dim, &at));
+            prefix.push(' ');
         }
 
-        self.text.push_str(&paint.app_output(&entry.line));
-        self.text.push('\n');
+        // A search may have joined several lines.
+        for line in entry.line.split(|byte| *byte == b'\n') {
+            self.text.push_str(&prefix);
+            self.text.push_str(&paint.app_output(line));
+            self.text.push('\n');
+        }
         Ok(())
     }
 }

@@ -33,7 +33,9 @@ pub(super) async fn stream(
     backoff: &mut Backoff,
 ) -> anyhow::Result<()> {
     let LogsRequest { target, since_ms, tail, follow, .. } = request.clone();
-    let message = SearchLogsRequest { target, since_ms, tail, follow, ..filters(args) };
+    // Following resumes at the time of the last line.
+    let joins_lines = !follow && !args.timestamps && !printer.out.is_json();
+    let message = SearchLogsRequest { target, since_ms, tail, follow, joins_lines, ..filters(args) };
 
     let mut replies = LogsClient::new(client.channel().await?).search(message).await?.into_inner();
     backoff.succeeded();
