@@ -4,13 +4,12 @@ use bytes::{Bytes, BytesMut};
 use nodectl_agent::containers;
 use nodectl_api::{ExecInput, ExecOutput, ExecSession};
 use nodectl_base::background;
+use nodectl_runtime::exec::client::PIPE_BYTES;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// Chunk size of exec output: the default capacity of a pipe.
-const PIECE: usize = 64 * 1024;
 /// The most that an unprivileged process can leave in a pipe.
 const PIPE_BYTES_MAX: usize = 1 << 20;
 
@@ -22,7 +21,7 @@ pub(super) fn converse(
 ) -> ExecSession {
     // Bounded so that a fast writer waits for a slow reader, both ways.
     let (input, mut input_receiver) = mpsc::channel::<ExecInput>(16);
-    let (sender, output) = mpsc::channel(16);
+    let (sender, output) = mpsc::channel(4);
     background::spawn(async move {
         let mut stdin = session.take_stdin();
         let exited = CancellationToken::new();
@@ -83,8 +82,8 @@ fn carry(
         });
 
         while late_bytes <= PIPE_BYTES_MAX {
-            buffer.reserve(PIECE);
-            let mut piece = (&mut stream).take(PIECE as u64);
+            buffer.reserve(PIPE_BYTES);
+            let mut piece = (&mut stream).take(PIPE_BYTES as u64);
             let read = tokio::select! {
                 biased;
                 read = piece.read_buf(&mut buffer) => read.unwrap_or(0),

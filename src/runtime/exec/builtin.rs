@@ -4,6 +4,7 @@
 //! files and network, so no path or link in the container can lead it to the host's. It stays undumpable, so the
 //! container cannot trace it.
 
+use super::client::PIPE_BYTES;
 use nodectl_base::files::{self, Unpacker};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter};
@@ -13,7 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The default capacity of a pipe.
+/// For each direction of a forwarded connection. It counts against the container's memory.
 const BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) enum Builtin {
@@ -49,14 +50,10 @@ impl Builtin {
                 Box::new(move || relay(socket))
             }
             Self::Pack(path) => Box::new(move || {
-                files::pack(
-                    &path,
-                    BufWriter::with_capacity(BUFFER_BYTES, unbuffered(io::stdout())?),
-                    &mut warn,
-                )
+                files::pack(&path, BufWriter::with_capacity(PIPE_BYTES, unbuffered(io::stdout())?), &mut warn)
             }),
             Self::Unpack(path, owner) => Box::new(move || {
-                let mut input = BufReader::with_capacity(BUFFER_BYTES, unbuffered(io::stdin())?);
+                let mut input = BufReader::with_capacity(PIPE_BYTES, unbuffered(io::stdin())?);
                 Unpacker { destination: &path, expected: None, owner: Some(owner) }
                     .unpack(&mut input, &mut warn)?;
                 // The sender pads its archive, and would take a closed pipe for a failure.

@@ -16,6 +16,10 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 
+/// The capacity of a command's standard input and output. Each piece that the node relays wakes three processes, so
+/// this is four times the default.
+pub const PIPE_BYTES: usize = 256 << 10;
+
 /// A command to run in a container.
 #[derive(Clone, Debug, Default)]
 pub struct ExecSpec {
@@ -206,6 +210,11 @@ impl Streams {
             // Opening /dev/stdout checks the pipe's mode, and its owner is the host's root. A pipe has no
             // name, so only processes that can already reach its descriptor gain anything.
             rustix::fs::fchmod(pipe, rustix::fs::Mode::from_raw_mode(0o666))?;
+        }
+
+        for pipe in [&stdin, &stdout] {
+            // With a user's quota of pipes used up, the default is only slower.
+            let _ = nix::fcntl::fcntl(pipe, nix::fcntl::FcntlArg::F_SETPIPE_SZ(PIPE_BYTES as i32));
         }
 
         let streams = Self {

@@ -20,7 +20,9 @@ use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::v1::exec_output::Output;
 use nodectl_proto::v1::{ExecEof, ExecInput, ExecOutput, ExecStart};
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
+use std::os::fd::AsFd;
 use std::process::ExitCode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -185,9 +187,11 @@ pub(crate) fn spawn_stdin(sender: mpsc::Sender<ExecInput>) {
 
 /// Copies the command's output to stdout and stderr, and returns its exit status.
 async fn copy_output(mut stream: Streaming<ExecOutput>) -> anyhow::Result<i32> {
+    // `io::stdout` would search each piece for its last newline, and write it in two parts.
+    let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     while let Some(message) = stream.message().await.map_err(from_status)? {
         match message.output {
-            Some(Output::Stdout(data)) => write(&mut io::stdout().lock(), &data)?,
+            Some(Output::Stdout(data)) => stdout.write_all(&data)?,
             Some(Output::Stderr(data)) => write(&mut io::stderr().lock(), &data)?,
             Some(Output::ExitStatus(status)) => return Ok(status),
             None => {}
