@@ -16,6 +16,7 @@ mod reuse;
 use super::exchange::{UpstreamRequest, in_time};
 use super::socket::Socket;
 use crate::http::body::{Cut, Upload};
+use crate::tick;
 use bytes::{Bytes, BytesMut};
 use decoder::Decoder;
 use futures_util::future::{self, Either, FutureExt, LocalBoxFuture};
@@ -38,6 +39,8 @@ use tokio_util::task::AbortOnDropHandle;
 /// Reads start small, which suits most responses, and double while the app fills them.
 const MIN_READ_BYTES: usize = 8 * 1024;
 const MAX_READ_BYTES: usize = 256 * 1024;
+/// A body of known length starts with reads of that length, up to this.
+const FIRST_BODY_READ_BYTES_MAX: u64 = 64 * 1024;
 /// After a complete response, the rest of its request is sent until it stalls for this long.
 const UPLOAD_STALL: Duration = Duration::from_secs(60);
 /// An error page follows its head at once. The limit only bounds the delay if its end cannot be seen.
@@ -130,7 +133,22 @@ impl Connection {
         // the read decides how the exchange ends.
         self.is_reusable =
             self.socket.write_all(&self.output).await.is_ok() && self.socket.flush().await.is_ok();
-        self.read_head(request).await
+        let parts = self.read_head(request).await?;
+        if let Decoder::Length(body_bytes) = self.decoder {
+            self.await_body(body_bytes).await;
+        }
+        Ok(parts)
+    }
+
+    /// Many servers write the head and the body apart. Waiting a moment for a body that is announced lets both reach
+    /// the client in one packet.
+    async fn await_body(&mut self, body_bytes: u64) {
+        self.read_bytes =
+            self.read_bytes.max(body_bytes.min(FIRST_BODY_READ_BYTES_MAX).next_power_of_two() as usize);
+        if self.input.is_empty() {
+            // After a failure, the next read finds the end of the stream.
+            let _ = future::select(poll_fn(|cx| self.poll_read(cx)), tick::next()).await;
+        }
     }
 
     async fn send_with_body(
