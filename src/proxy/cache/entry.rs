@@ -1,6 +1,7 @@
 //! A stored response, and the answers that it gives to ranges, preconditions and accepted encodings.
 
 use super::encode::Encodings;
+use super::files::BodyFile;
 use super::fill::{CACHE_STATUS, InMemory};
 use super::store::Key;
 use super::{hash_headers, rules};
@@ -176,6 +177,11 @@ pub struct Hit {
 }
 
 impl Hit {
+    /// A file with the body, if that is large and often requested.
+    pub fn file(&self) -> Option<Arc<BodyFile>> {
+        if self.status == StatusCode::OK { BodyFile::of(&self.body) } else { None }
+    }
+
     /// Counts the response for its service, but for no release or instance, whose load it is not.
     pub fn into_response(
         self,

@@ -12,10 +12,12 @@
 
 mod encode;
 mod entry;
+mod files;
 mod fill;
 mod rules;
 mod store;
 
+pub use files::{BodyFile, FILE_BYTES_MIN};
 pub use fill::{InMemory, handle_response};
 
 use crate::routing::forwarded::Origin;

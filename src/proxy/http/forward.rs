@@ -102,6 +102,9 @@ async fn serve_request(
     // Over HTTP/1, hyper omits the body itself.
     let omits_body = version == Version::HTTP_2 && parts.method == Method::HEAD;
     let mut unread = UnreadBody::of(&body);
+    client
+        .watched
+        .set_last_request(version == Version::HTTP_11 && unread.is_none() && !is_kept_alive(&parts));
     if client.inside.is_none()
         && let Some((status, text)) = worker.edge().answer(parts.uri.path(), worker.table().is_some())
     {
@@ -386,6 +389,7 @@ impl Call<'_> {
         if let Some(scope) = scope.filter(|scope| scope.may_hold(request)) {
             match Box::pin(scope.look_up(request, self.origin, self.service.is_asleep())).await {
                 cache::Lookup::Hit(hit) => {
+                    self.client.watched.offer_file(|| hit.file());
                     let response = hit.into_response(&self.service.counters, self.began, active);
                     return self.compress(request, response, scope.is_site());
                 }

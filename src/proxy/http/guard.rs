@@ -9,13 +9,15 @@
 //! could discard the response.
 
 use super::framing::{Position, Scanner};
+use super::send;
+use crate::cache::{BodyFile, FILE_BYTES_MIN};
 use crate::{stream, tick};
 use futures_util::FutureExt;
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
@@ -52,6 +54,12 @@ pub struct Watched {
     has_large_head: AtomicBool,
     /// The next write starts a response whose end only the close of the connection marks.
     begins_close_delimited: AtomicBool,
+    /// The connection is HTTP/1 without TLS, so a response's bytes reach the socket as they are.
+    is_plain: AtomicBool,
+    /// The client has asked for the connection to end after the current response.
+    is_last_request: AtomicBool,
+    /// The file of the last large body from the cache.
+    file: Mutex<Weak<BodyFile>>,
 }
 
 /// Enables client disconnect detection until it is dropped.
@@ -166,6 +174,29 @@ impl Watched {
         self.begins_close_delimited.store(true, Relaxed);
     }
 
+    /// Lets the end of the last response share a packet with the end of the connection.
+    pub fn set_last_request(&self, is_last: bool) {
+        self.is_last_request.store(is_last, Relaxed);
+    }
+
+    /// Has the next body sent from its file, if this connection can do that.
+    pub fn offer_file(&self, file: impl FnOnce() -> Option<Arc<BodyFile>>) {
+        if self.is_plain.load(Relaxed)
+            && let Some(file) = file()
+        {
+            *self.file.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&file);
+        }
+    }
+
+    fn offered_file(&self) -> Option<Arc<BodyFile>> {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner).upgrade()
+    }
+
+    /// Whether hyper holds the rest of the last response, and shuts the socket down once that is written.
+    fn is_about_to_close(&self) -> bool {
+        self.is_last_request.load(Relaxed) && !self.is_active() && !self.raw.load(Relaxed)
+    }
+
     /// From now on the bytes are the upgraded protocol's.
     pub fn becomes_raw(&self) {
         self.raw.store(true, Relaxed);
@@ -196,6 +227,11 @@ impl Watched {
 pub trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     fn socket(&self) -> &TcpStream;
 
+    /// Whether its bytes go to the socket unchanged.
+    fn is_plain(&self) -> bool {
+        false
+    }
+
     /// Whether the client chose HTTP/2 in its TLS handshake.
     fn has_chosen_http2(&self) -> bool {
         false
@@ -205,6 +241,10 @@ pub trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {
 impl Transport for TcpStream {
     fn socket(&self) -> &TcpStream {
         self
+    }
+
+    fn is_plain(&self) -> bool {
+        true
     }
 }
 
@@ -221,6 +261,10 @@ impl<T: Transport> Transport for tokio_rustls::server::TlsStream<T> {
 impl<T: Transport> Transport for Box<T> {
     fn socket(&self) -> &TcpStream {
         T::socket(self)
+    }
+
+    fn is_plain(&self) -> bool {
+        T::is_plain(self)
     }
 
     fn has_chosen_http2(&self) -> bool {
@@ -251,6 +295,7 @@ pub struct Guard<S: Transport> {
 impl<S: Transport> Guard<S> {
     pub fn new(stream: S, prefix: Vec<u8>, http1: bool, watched: Arc<Watched>) -> Self {
         let scanner = http1.then(Scanner::default);
+        watched.is_plain.store(http1 && stream.is_plain(), Relaxed);
         if !http1 {
             watched.phase.store(0, Relaxed);
         }
@@ -379,7 +424,11 @@ impl<S: Transport> AsyncRead for Guard<S> {
 impl<S: Transport> AsyncWrite for Guard<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let polled = this.stream().poll_write(cx, bytes);
+        let polled = if this.watched.is_about_to_close() && this.watched.is_plain.load(Relaxed) {
+            send::poll_send_more(this.stream().socket(), cx, bytes)
+        } else {
+            this.stream().poll_write(cx, bytes)
+        };
         this.note_write(polled)
     }
 
@@ -388,7 +437,8 @@ impl<S: Transport> AsyncWrite for Guard<S> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if slices.iter().map(|slice| slice.len()).sum::<usize>() <= JOINED_WRITE_BYTES {
+        let length: usize = slices.iter().map(|slice| slice.len()).sum();
+        if length <= JOINED_WRITE_BYTES {
             let mut joined = [MaybeUninit::uninit(); JOINED_WRITE_BYTES];
             let mut joined = ReadBuf::uninit(&mut joined);
             slices.iter().for_each(|slice| joined.put_slice(slice));
@@ -396,6 +446,13 @@ impl<S: Transport> AsyncWrite for Guard<S> {
         }
 
         let this = self.get_mut();
+        if length >= FILE_BYTES_MIN
+            && let Some(file) = this.watched.offered_file()
+            && let Some(polled) = send::poll_send_file(this.stream().socket(), cx, slices, &file)
+        {
+            return this.note_write(polled);
+        }
+
         let polled = this.stream().poll_write_vectored(cx, slices);
         this.note_write(polled)
     }

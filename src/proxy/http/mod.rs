@@ -15,6 +15,7 @@ pub(super) mod host;
 mod location;
 pub(super) mod pages;
 pub(super) mod received;
+mod send;
 pub(super) mod signals;
 pub(super) mod spelling;
 pub(super) mod tunnel;
