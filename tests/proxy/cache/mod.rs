@@ -185,3 +185,23 @@ async fn expired_script_is_fetched_again() {
         .await;
     proxy.end().await;
 }
+
+#[tokio::test]
+async fn large_hit_is_the_same_once_it_is_sent_from_a_file() {
+    let (proxy, _origin) = start(Kind::Site, "{host='a'}", sole(1)).await;
+    let expected = "first a /medium   \n".repeat(30_000) + "end";
+    let large = "first a /medium?second   \n".repeat(30_000) + "end";
+
+    // Enough for every worker to make a file. Each body has two frames.
+    for round in 0..100 {
+        let headers: &[(&str, &str)] = if round % 2 == 0 { &[("connection", "close")] } else { &[] };
+        assert!(send(proxy.address, "GET a/medium", headers).await.body == expected, "round {round}");
+    }
+    for round in 0..100 {
+        assert!(send(proxy.address, "GET a/medium?second", &[]).await.body == large, "round {round}");
+    }
+
+    let part = send(proxy.address, "GET a/medium", &[("range", "bytes=19-100018")]).await;
+    assert!(part.is_hit() && part.body == expected[19..=100_018]);
+    proxy.end().await;
+}

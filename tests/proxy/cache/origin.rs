@@ -73,7 +73,14 @@ fn respond(kind: Kind, version: &str, request: &Request<Incoming>) -> Response<B
     let accepted = if is("fallback") { header("accept") } else { "" };
     let line =
         format!("{version} {} {} {} {user} {accepted}\n", header("host"), request.uri(), header("x-side"));
-    let text = line.repeat(if is("large") { 300_000 } else { 100 }) + "end";
+    let lines = if is("large") {
+        300_000
+    } else if is("medium") {
+        30_000
+    } else {
+        100
+    };
+    let text = line.repeat(lines) + "end";
 
     let cache_control = match kind {
         Kind::App if is("private") => "private, max-age=600",
