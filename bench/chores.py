@@ -116,6 +116,8 @@ def run_round(tree: Path, lines: int) -> dict[tuple[str, str], tuple[float, floa
         measure("restic -q init")
 
         tree.rename("tree")
+        # The first chore must not be the one that reads the files from the disk.
+        measure("tar c tree | wc -c")
         times = {(name, peer): (measure(own), measure(other)) for name, own, peer, other in chores(lines)}
         Path("tree").rename(tree)
         return times
