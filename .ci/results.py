@@ -25,6 +25,7 @@ SCRIPT_TESTS = [
     for suite in [
         "arm64",
         "clustered",
+        "company",
         "dashboard",
         "frameworks",
         "manual",

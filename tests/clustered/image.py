@@ -31,7 +31,7 @@ def build(work: Path) -> Path:
     return pack(work, TAG)
 
 
-def pack(work: Path, tag: str) -> Path:
+def pack(work: Path, tag: str, entrypoint: list[str] | None = None) -> Path:
     """Turns the directory `root` in `work` into an archive."""
     with tarfile.open(work / "layer.tar", "w") as layer:
         layer.add(work / "root", ".")
@@ -40,7 +40,7 @@ def pack(work: Path, tag: str) -> Path:
     config = {
         "architecture": subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip(),
         "os": "linux",
-        "config": {"Env": ["PATH=/usr/bin"]},
+        "config": {"Env": ["PATH=/usr/bin"], "Entrypoint": entrypoint or []},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
     }
     name = hashlib.sha256(json.dumps(config).encode()).hexdigest() + ".json"
