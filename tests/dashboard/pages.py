@@ -46,7 +46,7 @@ def reach(browser):
 
 def mistyped_repository(browser):
     browser.open("new?from=repository")
-    browser.submit("main form", url=f"http://{HOST}:1/ann/typo.git", allow_http=True)
+    browser.submit("main form", url=f"http://{HOST}:1/ann/typo.git")
     browser.until("return $('main form .error').innerText !== ''")
     browser.act("", "build-dismiss")
     browser.until("return $('main .banner[id^=build-]') === null")

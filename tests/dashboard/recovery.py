@@ -17,7 +17,7 @@ def removed_project(browser):
     browser.open("new?from=compose")
     browser.submit("main form", project="erp", compose=COMPOSE)
     browser.sees("they are empty: SERVICE_PASSWORD_API", within="dialog")
-    browser.click("dialog [data-confirm]")
+    browser.submit()
     shell("""await 1/1 nodectl status erp-web
         postgres_image postgres:15; nodectl db add postgres ledger --image postgres:15; nodectl db attach ledger -a erp-web
         nodectl exec erp-web -- sh -c 'echo invoice >/files/first'""")
@@ -86,7 +86,7 @@ def lost_node(browser):
     shell(f"nodectl cluster chaos kill {node}; await '{node} +down' nodectl node ls")
 
     browser.dialog(f"nodes/{node}", "node-remove")
-    browser.sees("Strands the data of volume notes/data.1", within="dialog")
+    browser.sees("Strands the data of notes/data.1", within="dialog")
     browser.click("dialog .consent input")
     browser.submit(confirm=node)
     browser.sees("Volumes of removed nodes")
