@@ -1,6 +1,7 @@
 //! Managed databases: the list, and one database's members, lag and backups.
 
 use super::{backup_store, volumes};
+use crate::actions::remedies;
 use crate::pages::{Context, Page, monitoring};
 use crate::states::{State, Tone};
 use crate::widgets::{self, Bytes, badge, link, local_time, prose, section, time};
@@ -88,7 +89,7 @@ pub(in crate::pages) async fn render(context: &Context, name: &str) -> Page {
         }
     };
     let reason = html! { @for text in std::iter::once(&status.reason).chain(&status.warnings) {
-        @if !text.is_empty() { p class="banner" { (prose(text)) } }
+        @if !text.is_empty() { div class="banner" { (remedies::render(context, text)) } }
     } };
     let attach = html! { @if may_change { (context.button("Attach", "db-attach", &named)) } };
 
