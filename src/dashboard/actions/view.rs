@@ -10,6 +10,8 @@ use nodectl_proto::v1;
 
 /// Further losses would push the button out of view, so they go under Details.
 const LOSSES_MAX: usize = 4;
+/// About six lines on a phone. A longer warning shows its first sentence, and folds the others.
+const WARNING_BYTES_MAX: usize = 220;
 
 /// The effects of a dialog's button.
 #[derive(Default)]
@@ -84,17 +86,28 @@ impl Plan {
 
         let mut shown = Vec::new();
         for finding in &self.findings {
-            // If nothing changes, a note has the reason.
-            if !is_prominent(finding) && !self.changes_nothing {
-                folded.push(finding.sentence());
+            // If nothing changes, a note of the reply has the reason. Those of rules have a code.
+            let is_reason = self.changes_nothing && finding.code.is_empty();
+            let sentence = finding.sentence();
+            if !is_prominent(finding) && !is_reason {
+                folded.push(sentence);
                 continue;
             }
-            let translated = remedies::in_dialog(form, &finding.sentence());
-            folded.extend(translated.is_shortened.then(|| finding.sentence()));
+
+            let (statement, advice) = split_long(&sentence);
+            let statement = remedies::in_dialog(form, statement);
+            let advice = advice.map(|advice| remedies::in_dialog(form, advice));
+            if statement.is_shortened || advice.as_ref().is_some_and(|it| it.is_shortened) {
+                folded.push(sentence.clone());
+            }
+            let text = html! {
+                (statement.html)
+                @if let Some(advice) = &advice { details { summary { "More" } (advice.html) } }
+            };
             shown.push(if is_prominent(finding) {
-                warning(&translated.html)
+                warning(&text)
             } else {
-                html! { p { (translated.html) } }
+                html! { div { (text) } }
             });
         }
 
@@ -131,6 +144,14 @@ pub(super) fn message(context: &Context, text: &str) -> Html {
 /// The folded end of a dialog.
 pub(super) fn details(content: &Html) -> Html {
     html! { details class="more" { summary { "Details" } div class="fields" { (content) } } }
+}
+
+/// The first sentence of a long text, and the rest.
+fn split_long(text: &str) -> (&str, Option<&str>) {
+    match text.split_once(". ") {
+        Some((first, rest)) if text.len() > WARNING_BYTES_MAX && !first.contains('`') => (first, Some(rest)),
+        _ => (text, None),
+    }
 }
 
 fn warning(text: &Html) -> Html {

@@ -239,8 +239,11 @@ fn of_release(old: &Release, new: &Release, differences: &[v1::PlanDifference]) 
         name.unwrap_or(&it.key).to_owned()
     };
     let is_shown = |value: &str| value != "…" && value.chars().count() <= VALUE_CHARS_MAX;
-    let [only] = differences else {
-        return format!("Changes {} of {key}.", enumerate(differences.iter().map(name)));
+    // A job inherits the settings of its process.
+    let has_process = differences.iter().any(|it| it.key.starts_with("process."));
+    let stated = Vec::from_iter(differences.iter().filter(|it| !has_process || !it.key.starts_with("job.")));
+    let [only] = stated[..] else {
+        return format!("Changes {} of {key}.", enumerate(stated.iter().copied().map(name)));
     };
     match (only.before.as_deref(), only.after.as_deref()) {
         (Some(before), Some(after)) if is_shown(before) && is_shown(after) => {
