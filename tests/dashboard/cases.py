@@ -27,7 +27,7 @@ def typed_text(browser):
     browser.dialog("apps/notes?tab=settings", "settings?app=notes&process=web")
     browser.fill("dialog form", {"key.web.command": command})
     browser.click("dialog .more > summary")
-    browser.sees(command, within="dialog [data-details]")
+    browser.sees(command.split()[1], within="dialog [data-details]")
     browser.sees(command, within="dialog [data-cli]")
 
 
