@@ -12,6 +12,7 @@ use super::volume_drain::{moving_instances, take_moving};
 use super::work_queue::WorkQueue;
 use nodectl_model::ClusterState;
 use nodectl_model::app::{Deployment, DeploymentStatus};
+use nodectl_model::backup::restore_point::{Content, RestorePoint};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{Action, ChangeKind, Command, NodeFacts, Rejection, Report, Touched};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, NodeName, ProcessKey, Zone};
@@ -448,6 +449,7 @@ impl Copy {
                 continue;
             }
 
+            self.record_restore_points();
             match queue.wake_at().filter(|at| *at <= end) {
                 Some(at) => self.state.now = self.state.now.max(at),
                 None => {
@@ -465,6 +467,19 @@ impl Copy {
 
         let unplaced = unplaced.into_values().flatten().collect();
         SettledState { state: self.state, unplaced, unsettled: true, last, replaced_in_place }
+    }
+
+    /// Simulates the leader, without whose restore point a release command would be polled for ever.
+    fn record_restore_points(&mut self) {
+        let mut changes = Vec::new();
+        for deployment in self.state.deployments_awaiting_points() {
+            let point =
+                RestorePoint::before_command(deployment, self.state.now.unix_ms, Ok(Content::default()));
+            changes.push(point.write(&deployment.app));
+        }
+        if !changes.is_empty() {
+            self.act(Action::ChangeSettings(changes));
+        }
     }
 
     /// Completes pending stops, and marks instances on their first start as ready.

@@ -58,6 +58,15 @@ fn latest(world: &World) -> Deployment {
 }
 
 #[test]
+fn simulation_gets_past_a_restore_point() {
+    let world = deploying(true, VOLUME);
+    assert!(world.state.awaits_restore_point(&latest(&world)));
+
+    let settled = crate::simulate::settled(&world.state);
+    assert_eq!(settled.app(&key("shop")).unwrap().serving, Some(ReleaseNumber(2)));
+}
+
+#[test]
 fn release_command_starts_once_its_point_is_recorded_or_has_failed() {
     for content in [Ok(Content::default()), Err(Missing::Failed("the store is full".into()))] {
         let mut world = deploying(true, VOLUME);
