@@ -16,6 +16,17 @@ use tokio::sync::Semaphore;
 
 /// Long enough for an election. Without a leader, refusals take this long.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The RPCs that create a credential or give a role.
+const GIVING_ACCESS: [&str; 8] = [
+    "SelfService/CreateTenant",
+    "SignIn/MapGroup",
+    "SignIn/SetProvider",
+    "SshKeys/Add",
+    "Tenants/Join",
+    "Tenants/SetRole",
+    "Tokens/AddTrust",
+    "Tokens/Create",
+];
 
 /// Waits until `store` has every acknowledged change, if a leader answers in time.
 pub async fn catch_up(store: &dyn Store) {
@@ -99,6 +110,25 @@ impl Authorizer {
         let Ok(_permit) = self.reads.try_acquire() else { return Ok(call) };
         catch_up(&*self.store).await;
         read(&self.store.view().state)
+    }
+
+    /// Keeps the login of a CI job from giving anyone access, which would outlast the login's hour.
+    pub(crate) fn check_ci_job(&self, call: &Call) -> Result<(), Fault> {
+        let Credential::Login(id) = &call.credential else { return Ok(()) };
+        if !GIVING_ACCESS.contains(&call.method.as_str()) {
+            return Ok(());
+        }
+
+        let state = self.store.view().state;
+        let token = state.operators.get(id).and_then(|login| state.tokens.get(&login.token));
+        if token.is_none_or(|token| token.trust.is_none()) {
+            return Ok(());
+        }
+        Err(Fault::Denied(
+            "a CI job cannot create tokens or keys, or give roles, since they would outlast its login: \
+             use your own login"
+                .into(),
+        ))
     }
 
     /// The current rights of `principal`. `None` once it is revoked or has expired.

@@ -208,6 +208,7 @@ impl Gate {
         let names_tenant =
             parts.headers.contains_key(TENANT_KEY) && rule.requires != Requirement::Authenticated;
         let permitted = if names_tenant { call.check_tenant(&call.tenant) } else { call.check_rule() };
+        let permitted = permitted.and_then(|()| authorizer.check_ci_job(&call));
         if let Err(fault) = permitted.and_then(|()| call.check_host_processes()) {
             // The audit log reads the target from the request.
             let refuse =

@@ -162,6 +162,37 @@ async fn job_logs_in_for_an_hour_only_with_the_trusted_claims() {
 }
 
 #[tokio::test]
+async fn job_gives_no_access_that_would_outlast_it() {
+    let world = two_tenants().await;
+    let administrator = world.user(None).await;
+    let issuer = Issuer::start(None).await;
+    let mut request = issuer.request();
+    request["grants"] = json!([]);
+    request["is_administrator"] = json!(true);
+    let trust = administrator.add_trust(request).await;
+
+    let id = clock::random_u128();
+    let secret_hash = world.store.state().tokens[&trust].secret_hash;
+    world.apply(Action::Login { token: trust, secret_hash, operator: id, name: "acme/shop@8812".into() });
+    let credentials = world.credentials(nodectl_pki::Role::Operator, id, nodectl_pki::SHORT_LIVED);
+    let job = User { id, channel: world.channel(Some(&credentials)).await.unwrap(), ..administrator };
+
+    job.ok("Tokens/List", json!({})).await;
+    for method in [
+        "SelfService/CreateTenant",
+        "SignIn/MapGroup",
+        "SignIn/SetProvider",
+        "SshKeys/Add",
+        "Tenants/Join",
+        "Tenants/SetRole",
+        "Tokens/AddTrust",
+        "Tokens/Create",
+    ] {
+        job.is_denied(method, json!({}), "would outlast its login").await;
+    }
+}
+
+#[tokio::test]
 async fn trust_that_admits_too_much_is_refused() {
     let world = two_tenants().await;
     let administrator = world.user(None).await;
