@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 /// A command's usage, the label of its control, and the path of that below `/ui/`.
 ///
 /// In a usage, `{NAME}` is a value and `[NAME]` an optional argument. A dialog gets the values and the switches as
-/// parameters, and a page has them in its path. A command with any other flag has no control, because that would do
-/// something else.
+/// parameters, and a page has them in its path. A label may have a value too, or the key of an assignment.
+/// A command with any other flag has no control, because that would do something else.
 const COMMANDS: &[(&str, &str, &str)] = &[
     ("app start {app}", "Start", "do/start"),
     ("app stop {app}", "Stop", "do/stop"),
     ("app rm {app} --volumes", "Remove", "do/remove"),
-    ("app set {set} -a {app} --force", "Change the setting", "do/settings"),
-    ("app unset {unset} -a {app} --force", "Reset the setting", "do/settings-unset"),
+    ("app set {set} -a {app} --force", "Set {set}", "do/settings"),
+    ("app unset {unset} -a {app} --force", "Reset {unset}", "do/settings-unset"),
     ("app maintenance off -a {app}", "End maintenance", "do/maintenance-off"),
     ("restart {target}", "Restart", "do/restart"),
     (
@@ -80,7 +80,7 @@ const IGNORED_FLAG: &str = "--yes";
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Link {
-    pub label: &'static str,
+    pub label: String,
     /// Empty unless the command names one.
     pub tenant: String,
     /// Such as `do/start` or `apps/shop`.
@@ -110,6 +110,10 @@ pub(super) fn find(command: &str) -> Option<Link> {
         let mut path = path.to_owned();
         for (name, value) in parameters.iter().filter(|(_, value)| is_name(value)) {
             path = path.replace(&format!("{{{name}}}"), value);
+        }
+        let mut label = label.to_owned();
+        for (name, value) in &parameters {
+            label = label.replace(&format!("{{{name}}}"), value.split('=').next().unwrap_or_default());
         }
         (!path.contains('{')).then(|| Link { label, tenant: tenant.clone(), path, parameters })
     })
@@ -192,6 +196,11 @@ mod tests {
         ] {
             assert_eq!(target(command).as_deref(), Some(expected));
         }
+    }
+
+    #[test]
+    fn the_button_for_a_setting_names_its_key() {
+        assert_eq!(find("nodectl app set -a shop web.disposable=true").unwrap().label, "Set web.disposable");
     }
 
     #[test]
