@@ -222,14 +222,14 @@ fn describe_removal(state: &ClusterState, status: &v1::DatabaseStatus) -> String
     let name = &status.name;
     let has_backups =
         status.backups.as_ref().is_some_and(|it| it.last_backup_ms > 0 || it.is_in_earlier_store);
-    match state.backup_store().filter(|_| has_backups) {
-        Some(store) => {
+    match state.backup_store() {
+        Some(store) if has_backups => {
             let retention = format_period(Duration::from_millis(store.retention_ms));
             format!(
                 "Removes database {name}. Its backups stay until they expire: the store keeps each for {retention}."
             )
         }
-        None => format!("Removes database {name}, which has no backup."),
+        _ => format!("Removes database {name}, which has no backup."),
     }
 }
 
