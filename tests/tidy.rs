@@ -41,10 +41,11 @@ const ACTING: [&str; 4] = ["api", "controller", "forge", "node"];
 const CONNECTING: [&str; 4] = ["http_client", "TcpStream", "UdpSocket", "lettre"];
 /// Their modules that open connections, each with the reason that a rehearsal changes nothing through it. See
 /// `model::cluster::gate` before adding one.
-const BEHIND_THE_GATE: [(&str, &str); 12] = [
+const BEHIND_THE_GATE: [(&str, &str); 13] = [
     ("forge/client", "its loop does not run, and its requests check the gate"),
     ("forge/git", "it only fetches and serves"),
     ("api/oidc", "it only signs users in"),
+    ("api/public/cluster/scrape", "it only reads the metrics of the cluster's own instances"),
     ("api/public/edits/dns", "it only reads the health of a proxy"),
     ("controller/acme", "its loop does not run"),
     ("controller/alert", "each delivery checks the gate"),
