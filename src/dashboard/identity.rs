@@ -95,7 +95,7 @@ pub(super) fn describe<'a>(grants: impl IntoIterator<Item = &'a v1::Grant>) -> S
     if all.is_empty() { "administrator".to_owned() } else { all.join(", ") }
 }
 
-/// What a token is for, as a noun.
+/// A token's purpose, as a noun.
 pub(super) fn token_purpose(token: &v1::Token) -> &'static str {
     match token.kind() {
         v1::TokenKind::Operator if token.trust.is_some() => "CI trust",

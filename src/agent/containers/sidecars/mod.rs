@@ -157,7 +157,7 @@ impl Host {
     /// Runs the steps, and starts the sidecars that are not ready, in their order.
     ///
     /// # Cancel safety
-    /// What has started keeps running until the group is stopped.
+    /// Started sidecars keep running until the group is stopped.
     pub(crate) async fn start_sidecars(&self, group: &Arc<Group>) -> Result<(), String> {
         let assignment = group.assignment();
         let process = assignment.as_ref().and_then(Assignment::process);
